@@ -47,11 +47,13 @@ $(UPSTREAM)/raftos: | $(READY)
 	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6 \
 		|| echo "make: raftos 0.2.6 can't be had; the test that runs it is skipped" >&2
 
+# Three at once on two cores, because many of them wait for processes that they have started.
 test: lint $(UPSTREAM)/raftos
-	$(BIN)/pytest -n 2 --dist worksteal --ignore $(STORIES)
+	$(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES)
 
 test-stories: $(READY)
-	$(BIN)/pytest -n 2 --dist worksteal $(STORIES)
+	$(BIN)/pytest -n 2 --dist worksteal -m "not alone" $(STORIES)
+	$(BIN)/pytest -m alone $(STORIES)
 
 # Each of these commands also runs alone, and each has --help.
 nightly: $(READY)

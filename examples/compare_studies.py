@@ -16,7 +16,7 @@ for name, rate in rates.items():
         "task": {"name": "ann", "data": "digits"},
         "training": {"learning_rate": rate},
         "rounds": {"last": 3, "interval_s": 0.0},
-        # Nobody reads the update of a single site, and two sites are enough for a round.
+        # Two sites are enough for a round, though each can then calculate the other's update from the sum.
         "privacy": {"exchange": "sum", "trusted_sites": True},
     }
     if name not in started:

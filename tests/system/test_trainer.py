@@ -205,6 +205,8 @@ def test_the_trainers_end_is_not_the_nodes(site: HardenedGuest) -> None:
 
 
 def test_a_restart_of_the_node_is_one_of_both(site: HardenedGuest) -> None:
+    # systemd hands a restart on to a service that runs, and not to one that still starts.
+    until(lambda: show(site, "ActiveState", unit=TRAINER)["ActiveState"] == "active", "the trainer runs", 60)
     before = site.processes()
     site.run("systemctl restart p2pfl-node")
     after = until(lambda: now if "0" not in (now := site.processes()) and now[1] != before[1] else None, "both", 60)

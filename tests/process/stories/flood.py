@@ -145,6 +145,8 @@ class Attacker:
                 while not writer.is_closing():
                     writer.write(100 * frames.frame(frames.FrameKind.CONSENSUS, secrets.token_bytes(100)))
                     await writer.drain()
+                    # On a TLS connection that was cut, ``drain`` returns at once: no other attack would get its turn.
+                    await asyncio.sleep(0)
 
     async def _garbage(self) -> None:
         async with self._connection(INSIDER, self._tls) as (reader, writer):

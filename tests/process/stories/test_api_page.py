@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
 from aiohttp import web
 
 from appliance.operator.acting import acting
@@ -42,7 +41,6 @@ def _fields(section: str) -> set[str]:
     return {field for row in rows for field in re.findall(r"`(\w+)`", row)}
 
 
-@pytest.mark.timeout(300)
 def test_the_examples_work(make_cluster: MakeCluster, tmp_path: Path) -> None:
     # Slow enough that the first versions are still there when the examples ask for them.
     cluster = make_cluster(plan(3, rounds=Rounds(interval_s=3.0, deadline_s=20.0)))
@@ -61,7 +59,6 @@ def test_the_examples_work(make_cluster: MakeCluster, tmp_path: Path) -> None:
     until(lambda: cluster.leader() not in {None, node}, "another node leads: that was the last example")
 
 
-@pytest.mark.timeout(180)
 def test_the_python_works(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()

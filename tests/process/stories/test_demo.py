@@ -36,7 +36,6 @@ def processes_of(folder: Path) -> list[int]:
     return found
 
 
-@pytest.mark.timeout(180)
 def test_a_leader_dies_and_both_tables_are_printed(tmp_path: Path) -> None:
     folder = tmp_path / "kept"
     done = subprocess.run([*COMMAND, str(folder)], capture_output=True, text=True, timeout=170, check=False)
@@ -57,7 +56,6 @@ def heeds_sigint() -> Iterator[None]:
     signal.signal(signal.SIGINT, before)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.usefixtures("heeds_sigint")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_demonstration_ends_all_its_nodes(tmp_path: Path, number: signal.Signals) -> None:
@@ -124,7 +122,6 @@ def everybody_trains(address: str, after: int = 0) -> dict[str, Any] | None:
     return led_cluster(address) if is_whole else None
 
 
-@pytest.mark.timeout(180)
 def test_a_visitor_kills_the_leader_and_training_goes_on(address: str) -> None:
     before = until(lambda: everybody_trains(address), "a round with all nodes", within_s=60)
     code, text = ask(address, "POST", "/demo/kill")
@@ -139,8 +136,8 @@ def test_a_visitor_kills_the_leader_and_training_goes_on(address: str) -> None:
     until(lambda: everybody_trains(address, before["round"]), "all three nodes in a round again", within_s=90)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.skipif(not os.access(CHROMIUM, os.X_OK), reason=f"there is no browser: {CHROMIUM} is missing")
+@pytest.mark.alone
 def test_the_page_shows_the_next_leader_within_two_seconds_of_the_click(address: str) -> None:
     leader = until(lambda: everybody_trains(address), "a round with all nodes", within_s=60)["leader"]
     with sync_playwright() as playwright:

@@ -11,13 +11,13 @@ import pytest
 
 from appliance.config.cluster import ClusterPlan, create_cluster, privacy_for
 from appliance.local.demo.plans import PAPERS
-from appliance.local.ports import free_base_port
 from appliance.local.processes import NodeProcess
 from appliance.local.watch import until
 from appliance.operator.views import Status
 from appliance.site.client import SOCKET
 from appliance.words.settings import Privacy, Rounds
-from tests.process.cluster import cli, plan
+from tests.ports import free_ports
+from tests.process.cluster import PORTS_PER_NODE, cli, plan
 from tests.process.conftest import MakeCluster
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -30,7 +30,7 @@ def trained_by(folder: Path, *programs: list[str], privacy: Privacy | None = Non
     """Run a node for each program, which trains for it, and nothing else; ``privacy``: if not as ``init`` has it."""
     plan = ClusterPlan(
         nodes=len(programs),
-        base_port=free_base_port(len(programs)),
+        base_port=free_ports(PORTS_PER_NODE * len(programs)),
         rounds=Rounds(interval_s=0.0),
         privacy=privacy or privacy_for(len(programs)),
     )
@@ -58,7 +58,6 @@ def said(folder: Path) -> str:
     return "\n".join(log.read_text() for log in sorted(folder.glob("trainer*.log")))
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize(
     ("name", "privacy"),
     [("plain_pytorch", None), ("plain_pytorch", PAPERS), ("scikit_learn", None), ("lora", None)],
@@ -80,20 +79,23 @@ def test_an_example_takes_part_in_a_study(tmp_path: Path, name: str, privacy: Pr
     assert len({model.digest for model in lineage}) == len(lineage)
 
 
-@pytest.mark.timeout(180)
 def test_a_site_may_train_with_several_processes(tmp_path: Path) -> None:
-    several = [*TORCHRUN, str(free_base_port(1)), str(EXAMPLES / "torchrun.py")]
+    several = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
     alone = [str(EXAMPLES / "plain_pytorch.py")]
     with trained_by(tmp_path, several, alone, alone) as nodes:
         try:
-            until(lambda: "2 workers have trained" in said(tmp_path), "a round of two workers", within_s=150)
-            until(lambda: len(nodes[1].lineage()) > 2, "two rounds", within_s=60)
+            until(nodes[1].status, "the node answers", within_s=60)
+            # torchrun starts slowly, and the other two sites need not wait for it.
+            until(
+                lambda: [model.updates for model in nodes[1].lineage()].count(SITES) >= 2,
+                "two rounds of all",
+                within_s=150,
+            )
         finally:
             print(said(tmp_path))
-        assert nodes[1].lineage()[-1].updates == SITES
+    assert "2 workers have trained on 599 rows" in said(tmp_path)
 
 
-@pytest.mark.timeout(180)
 def test_a_study_with_the_papers_exchange(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(SITES, exchange="sum"))
     cluster.start()
@@ -117,7 +119,6 @@ def _states(status: Status | None) -> dict[str, str]:
     return {} if status is None else {study.name: study.state for study in status.studies}
 
 
-@pytest.mark.timeout(180)
 def test_studies_are_compared_from_a_notebook(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()

@@ -9,7 +9,6 @@ from appliance.aggregation.coarse import coarse
 from appliance.local.fraud import payments, story
 
 
-@pytest.mark.timeout(180)
 def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payments, "PAYMENTS", 4000)
     monkeypatch.setattr(payments, "TESTED", 1000)

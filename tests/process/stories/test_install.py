@@ -78,7 +78,6 @@ def environment(folder: Path, borrowed: Path) -> Path:
     return python
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("form", ["wheel", "git"])
 def test_a_node_is_installed_by_pip_alone(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
@@ -97,7 +96,6 @@ def test_a_node_is_installed_by_pip_alone(form: str, address: str, tmp_path: Pat
         assert "p2pfl-node, version" in run(command, "--version", cwd=empty)
 
 
-@pytest.mark.timeout(120)
 def test_the_client_is_installed_and_trains_without_pytorch(address: str, tmp_path: Path, empty: Path) -> None:
     """pip finds only what the client says that it needs, and what builds it."""
     project = tomllib.loads((ROOT / CLIENT / "pyproject.toml").read_text())["project"]

@@ -4,14 +4,12 @@ import statistics
 from pathlib import Path
 
 import joblib
-import pytest
 
 from bench.joining import measure
 
 SEEDS = 8
 
 
-@pytest.mark.timeout(180)
 def test_no_hospital_fares_worse_than_alone(tmp_path: Path) -> None:
     losses: dict[str, list[dict[str, float]]] = {}
     with joblib.parallel_config("threading"):
@@ -27,7 +25,6 @@ def test_no_hospital_fares_worse_than_alone(tmp_path: Path) -> None:
     assert statistics.fmean(together) > 0.1, "the common model alone serves it badly: that is what the own part is for"
 
 
-@pytest.mark.timeout(180)
 def test_a_common_model_that_takes_yes_for_no_costs_next_to_nothing(tmp_path: Path) -> None:
     costs, together = list[float](), list[float]()
     with joblib.parallel_config("threading"):
@@ -40,7 +37,6 @@ def test_a_common_model_that_takes_yes_for_no_costs_next_to_nothing(tmp_path: Pa
     assert statistics.fmean(together) > 0.5
 
 
-@pytest.mark.timeout(180)
 def test_real_nodes_answer_so_too(tmp_path: Path) -> None:
     found = dict(measure("hospitals", 0, tmp_path, on_nodes=True))
     assert len(found) == 4

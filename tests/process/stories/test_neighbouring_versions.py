@@ -148,7 +148,6 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     return found
 
 
-@pytest.mark.timeout(480)
 def test_an_upgrade_node_after_node(story: Story) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)

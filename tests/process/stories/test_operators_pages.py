@@ -44,7 +44,6 @@ def _wait_until(machine: Machine, command: str, says: str) -> str:
     return until(said, f"{command} says {says!r}", within_s=90, every_s=0.5)
 
 
-@pytest.mark.timeout(300)
 def test_the_quick_start(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as found:
         said: list[str] = []
@@ -108,7 +107,6 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
         yield Fleet(found)
 
 
-@pytest.mark.timeout(600)
 def test_installing_and_operating(fleet: Fleet) -> None:
     _install(fleet)
     _operate(fleet)
@@ -124,8 +122,9 @@ def _install(fleet: Fleet) -> None:
             _wait_until(fleet.nodes["node2"], "p2pfl-node status", "There is no study")
         elif "loans.csv" in commands:
             (fleet.nodes["node1"].home / "loans.csv").touch()
-        # The page's study has a round a minute.
-        fleet.type(where, commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n'))
+        # The page's study has a round a minute. With quicker ones, the versions that operate.md names must stay longer.
+        quicker = commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n')
+        fleet.type(where, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
     fleet.nodes["node3"].type("p2pfl-node study approve digits")
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", " 3/3 ")
 

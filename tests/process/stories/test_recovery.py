@@ -22,7 +22,6 @@ ROUNDS = Rounds(interval_s=0.0, deadline_s=20.0, quorum=3)
 STATE = "/var/lib/p2pfl-node"
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))

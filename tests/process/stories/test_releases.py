@@ -37,7 +37,6 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
         print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
 
 
-@pytest.mark.timeout(480)
 def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -> None:
     found = cluster.studies()
     for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:

@@ -49,7 +49,7 @@ def _trains(study: StudyView) -> bool:
     return study.state == "training" and any(site.state in ("training", "finished") for site in study.sites.values())
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.alone
 def test_ten_studies_in_a_row_with_a_leader_killed_in_each(make_cluster: MakeCluster) -> None:
     settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))
     first = settings.study  # which begins by itself

@@ -8,8 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.ports import free_ports
 from tests.process.waiting import until
 
@@ -79,7 +77,6 @@ def test_the_tutorial_about_tables_works_to_the_letter(tmp_path: Path) -> None:
     assert shown[2][3] in said
 
 
-@pytest.mark.timeout(240)  # three studies, and PyTorch's optimizers are slow to import
 def test_the_tutorial_about_ones_own_model_works_to_the_letter(tmp_path: Path) -> None:
     said = _follow("task-own.md", tmp_path, within_s=220)
     for study in ("my-task", "tuned", "own-loop"):

@@ -179,7 +179,17 @@ class Story:
 
     def learn(self) -> None:
         """Start the study on the first node, and approve it on the others."""
-        self.nodes[0].type("study", "start", self._study)
+
+        def is_started() -> bool:
+            try:
+                self.nodes[0].type("study", "start", self._study)
+            except AssertionError as error:
+                if "this site's trainer does not run" not in str(error):
+                    raise
+                return False  # it still imports PyTorch
+            return True
+
+        until(is_started, "the trainer runs", within_s=WITHIN_S)
         at_all(self.nodes[1:], lambda node: node.type("study", "approve", "loans"))
 
     def look(self) -> None:
@@ -270,7 +280,6 @@ def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Story]:
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-@pytest.mark.timeout(480)
 def test_an_upgrade_node_after_node_and_the_way_back(story: Story) -> None:
     fourth, third, second, first = story.nodes
     story.train(OLD, story.nodes)

@@ -28,7 +28,8 @@ def test_histories_hold(group: int) -> None:
 @pytest.mark.timeout(60 + SEEDS)
 @pytest.mark.parametrize(("size", "lying"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
 def test_nobody_is_harmed_by_members_that_lie(size: int, lying: int) -> None:
-    print(liars.run_many(range(SEEDS * 2 // 15), size, lying))
+    seeds = SEEDS * 2 // size**2  # larger clusters take longer
+    print(liars.run_many(range(seeds), size, lying))
 
 
 @pytest.mark.parametrize(

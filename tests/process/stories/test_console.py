@@ -22,6 +22,7 @@ NOTE_LEADERS = """
 
 
 @pytest.mark.skipif(not os.access(CHROMIUM, os.X_OK), reason=f"there is no browser: {CHROMIUM} is missing")
+@pytest.mark.alone
 def test_the_next_leader_is_on_the_page_within_a_second_of_its_election(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()

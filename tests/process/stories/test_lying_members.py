@@ -2,8 +2,6 @@
 
 import contextlib
 
-import pytest
-
 from appliance.node.node import LOOK_EVERY_S
 from appliance.operator.views import LineageEntry
 from appliance.words.errors import OperatorError
@@ -22,7 +20,6 @@ NEW_VERSIONS = 2
 GO_ON_WITHIN_S = LEFT_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
 
 
-@pytest.mark.timeout(180)
 def test_a_member_that_lies_stops_nobody(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
     liar, *honest = cluster.nodes.values()

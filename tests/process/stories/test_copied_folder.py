@@ -3,7 +3,6 @@
 import shutil
 
 import msgspec
-import pytest
 
 from tests.ports import free_ports
 from tests.process.cluster import NodeProcess, plan
@@ -11,7 +10,6 @@ from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
 
 
-@pytest.mark.timeout(240)
 def test_a_node_that_runs_twice_is_named_on_every_node(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()

@@ -28,7 +28,6 @@ SLICES_OF_A_MODEL = 150
 INSIDE = "P2PFL_TEST_IN_ITS_OWN_NETWORK"
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 def test_no_weight_and_no_private_key_is_on_the_wire(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(NODES, exchange=exchange))

@@ -1,0 +1,23 @@
+"""Forty sites: whole nodes on virtual time, since so many processes need more cores (docs/results.md)."""
+
+from pathlib import Path
+
+import msgspec
+
+from appliance.words.settings import Privacy, Rounds
+from tests.virtual.cluster import TOY, running
+from tests.virtual.loop import on_virtual_time
+
+SITES = 40
+
+
+@on_virtual_time
+async def test_forty_sites_train_together_and_nobody_reads_their_updates(tmp_path: Path) -> None:
+    task = msgspec.structs.replace(TOY, options={"more": 10_000})  # so that none is too small beside the others
+    rounds = Rounds(interval_s=0.0, deadline_s=60.0)
+    async with running(tmp_path, nodes=SITES, task=task, rounds=rounds, privacy=Privacy("sum")) as cluster:
+        await cluster.reaches(2)
+        assert [model.updates for model in cluster.lineage[1:3]] == [SITES, SITES]
+        assert all(model.duration_s < 5 for model in cluster.lineage[:3])
+        assert cluster.lineage[-1].term == 1
+        assert not cluster.faults()
