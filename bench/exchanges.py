@@ -5,8 +5,9 @@
 DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Three real clusters of five nodes run side
 by side: ``sum``, ``sealed``, and ``open``, which is the sealed exchange without its cryptography (``bench.open_node``).
 Only one of them trains at a time. They take turns every few rounds, so that whatever else the machine does hits all
-alike. The ten nodes that rest take a tenth of the machine's time. A round's seconds are from its opening to its
-proposal, on the leader's clock; the first round of a turn doesn't count. The result is JSON on standard output.
+alike. The trainers of the others are stopped meanwhile, because sites also train alone in their spare time. A round's
+seconds are from its opening to its proposal, on the leader's clock; the first round of a turn doesn't count. The result
+is JSON on standard output.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import contextlib
 import itertools
 import json
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -47,21 +49,33 @@ class Way:
     """One exchange: a study in one of the clusters.
 
     Attributes:
+        trainer: the session of its processes.
         turns: for each turn, the seconds of its rounds.
     """
 
     name: str
     study: StudyName
     node: NodeApi
+    trainer: int
     turns: list[list[float]] = field(default_factory=list)
 
     def run(self, rounds: int) -> None:
         """Let the study train until ``rounds`` whole rounds are committed, then pause it."""
+        self.signal("CONT")
         self.node.ask(Steer(self.study, "resume"))
         first = len(self.node.lineage(self.study)) + 1  # + 1: the first round began in an earlier turn
         lineage = self.after(first + rounds)
-        self.node.ask(Steer(self.study, "pause"))
+        self.rest()
         self.turns.append([model.duration_s for model in lineage[first : first + rounds]])
+
+    def rest(self) -> None:
+        """Pause the study, and stop the trainer."""
+        self.node.ask(Steer(self.study, "pause"))
+        self.signal("STOP")
+
+    def signal(self, name: str) -> None:
+        """Send a signal to all processes of the trainer."""
+        subprocess.run(["pkill", "--signal", name, "--session", str(self.trainer)], check=True)
 
     def after(self, models: int) -> list[LineageEntry]:
         """Wait until the study has this many models; return them."""
@@ -120,9 +134,11 @@ def begun(stack: contextlib.ExitStack, folder: Path, name: str, plan: ClusterPla
 
     with mock.patch.object(processes, "program", other):
         cluster = stack.enter_context(LocalCluster.running(create_cluster(folder / name, plan)))
-    way = Way(name, plan.study.name, NodeApi(cluster.nodes[0].config.state))
+    assert cluster.trainer is not None
+    way = Way(name, plan.study.name, NodeApi(cluster.nodes[0].config.state), cluster.trainer.pid)
+    stack.callback(way.signal, "CONT")  # a stopped process does not end
     way.after(3)
-    way.node.ask(Steer(way.study, "pause"))
+    way.rest()
     return way
 
 

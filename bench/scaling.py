@@ -1,6 +1,9 @@
-"""What a round costs with more and more nodes on one machine, in both modes of delivery, and how that grows.
+"""What a round costs with more and more nodes on one machine, with each exchange, and how that grows.
 
-    python -m bench.scaling [--nodes 5 10 20 40] [--rounds 10] [--modes direct broadcast] [--model paper] [--out FILE]
+    python -m bench.scaling [--nodes 5 10 20 40] [--rounds 10] [--exchanges sum direct broadcast] [--model paper]
+                            [--out FILE]
+
+``sum`` is what new studies have. ``direct`` and ``broadcast`` are the sealed exchange with this ``delivery.mode``.
 
 Real node processes in namespaces of their own (``bench.alone``), back to back. The network is the paper's (1.57 MB), or
 with ``--model tiny`` one of 31 KB (``bench.networks``), whose bytes hardly matter; each node has so few images (the
@@ -38,13 +41,13 @@ from appliance.config.cluster import ClusterPlan, create_cluster
 from appliance.local.ports import free_base_port
 from appliance.local.processes import LocalCluster
 from appliance.words.errors import OperatorError
-from appliance.words.settings import Consensus, Delivery, Rounds, TaskSettings
+from appliance.words.settings import Consensus, Delivery, Privacy, Rounds, TaskSettings
 from bench import alone, networks
 from bench.fit import exponent
 
-Mode = Literal["direct", "broadcast"]
+Exchange = Literal["sum", "direct", "broadcast"]
 
-MODES: tuple[Mode, ...] = ("direct", "broadcast")
+EXCHANGES: tuple[Exchange, ...] = ("sum", "direct", "broadcast")
 MODELS = {"paper": TaskSettings(), "tiny": networks.setting("tiny")}
 MB_A_NODE = 420
 """The most memory that a node and its key maker need, with some reserve."""
@@ -71,7 +74,7 @@ class Cost:
     """
 
     nodes: int
-    mode: Mode
+    exchange: Exchange
     round_s: float
     cpu_s: float
     mb: float
@@ -85,7 +88,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[5, 10, 20, 40])
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES))
+    parser.add_argument("--exchanges", nargs="+", choices=EXCHANGES, default=list(EXCHANGES))
     parser.add_argument("--model", choices=MODELS, default="paper")
     parser.add_argument("--out", type=Path, help="where the JSON goes")
     arguments = parser.parse_args()
@@ -107,18 +110,18 @@ def _measure_all(arguments: argparse.Namespace) -> tuple[list[Cost], bool]:
     """Return all measurements that succeeded, and whether any failed."""
     costs, failed = [], False
     for nodes in arguments.nodes:
-        for mode in arguments.modes:
-            _say(f"{nodes} nodes, {mode} (load {alone.load():.1f})")
+        for exchange in arguments.exchanges:
+            _say(f"{nodes} nodes, {exchange} (load {alone.load():.1f})")
             try:
-                costs.append(measure(nodes, mode, arguments.rounds, MODELS[arguments.model]))
+                costs.append(measure(nodes, exchange, arguments.rounds, MODELS[arguments.model]))
                 _say(f"  {costs[-1]}")  # so that an interrupted run has printed its results so far
             except OperatorError as error:
-                _say(f"{nodes} nodes, {mode}: {error}")
+                _say(f"{nodes} nodes, {exchange}: {error}")
                 failed = True
     return costs, failed
 
 
-def measure(nodes: int, mode: Mode, rounds: int, task: TaskSettings) -> Cost:
+def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> Cost:
     """Run a cluster for the rounds. Raises OperatorError if memory runs out, or if they don't come in time."""
     if (needed := nodes * MB_A_NODE + MB_SPARE) > (free := _available_mb()):
         raise OperatorError(f"left out, it needs about {needed:,} MB of memory and {free:,.0f} MB are available")
@@ -130,7 +133,8 @@ def measure(nodes: int, mode: Mode, rounds: int, task: TaskSettings) -> Cost:
             rounds=Rounds(interval_s=0.0, deadline_s=ROUND_WITHIN_S, quorum=nodes),
             task=task,
             code=networks.FOLDER,
-            delivery=Delivery(mode=mode, window_s=0.0),
+            delivery=Delivery() if exchange == "sum" else Delivery(mode=exchange, window_s=0.0),
+            privacy=Privacy("sum" if exchange == "sum" else "sealed"),
         )
         with LocalCluster.running(create_cluster(Path(folder) / "cluster", plan)) as cluster:
             begins_within = BEGINS_WITHIN_S + BEGINS_WITHIN_S_A_NODE * nodes
@@ -143,7 +147,7 @@ def measure(nodes: int, mode: Mode, rounds: int, task: TaskSettings) -> Cost:
             lineage = cluster.nodes[0].lineage()[first : last + 1]
     return Cost(
         nodes=nodes,
-        mode=mode,
+        exchange=exchange,
         round_s=statistics.median(
             later.committed_at - earlier.committed_at for earlier, later in itertools.pairwise(lineage)
         ),
@@ -192,29 +196,29 @@ def _available_mb() -> float:
 
 
 def table(costs: Sequence[Cost]) -> str:
-    """Return the costs as a Markdown table, with the growth for each mode below its rows."""
+    """Return the costs as a Markdown table, with the growth for each exchange below its rows."""
     lines = [
-        "| nodes | mode | s a round | CPU s a node | MB a node | PSS of a node, MB | last term | load |",
+        "| nodes | exchange | s a round | CPU s a node | MB a node | PSS of a node, MB | last term | load |",
         "|---|---|---|---|---|---|---|---|",
     ]
-    for mode in MODES:
-        of_mode = [cost for cost in costs if cost.mode == mode]
+    for exchange in EXCHANGES:
+        of_one = [cost for cost in costs if cost.exchange == exchange]
         lines += [
-            f"| {cost.nodes} | {mode} | {cost.round_s:.2f} | {cost.cpu_s:.3f} | {cost.mb:.2f} | {cost.pss_mb:.0f}"
+            f"| {cost.nodes} | {exchange} | {cost.round_s:.2f} | {cost.cpu_s:.3f} | {cost.mb:.2f} | {cost.pss_mb:.0f}"
             f" | {cost.term} | {cost.load:.1f} |"
-            for cost in of_mode
+            for cost in of_one
         ]
-        if len({cost.nodes for cost in of_mode}) > 1:
-            sizes = [float(cost.nodes) for cost in of_mode]
+        if len({cost.nodes for cost in of_one}) > 1:
+            sizes = [float(cost.nodes) for cost in of_one]
             growth = (
                 exponent(sizes, figures)
                 for figures in (
-                    [cost.round_s for cost in of_mode],
-                    [cost.cpu_s for cost in of_mode],
-                    [cost.mb for cost in of_mode],
+                    [cost.round_s for cost in of_one],
+                    [cost.cpu_s for cost in of_one],
+                    [cost.mb for cost in of_one],
                 )
             )
-            lines.append(f"| growth | {mode} | " + " | ".join(f"nodes^{b:.2f}" for b in growth) + " | | | |")
+            lines.append(f"| growth | {exchange} | " + " | ".join(f"nodes^{b:.2f}" for b in growth) + " | | | |")
     return "\n".join(lines)
 
 

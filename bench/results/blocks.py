@@ -107,10 +107,15 @@ alone, in plain PyTorch |
 | 100 million | {sums[100000000 5]:.1f} | {sums[100000000 40]:.1f} |
 """,
     "scaling": _table(
-        ("Nodes", "Seconds a round", "MB a node and round"),
+        ("Nodes", "Seconds a round", "Processor seconds a node and round", "MB a node and round"),
         (
-            (f"{nodes}", f"{{scaling[{nodes} round_s]:.2f}}", f"{{scaling[{nodes} mb]:.1f}}")
-            for nodes in (5, 10, 20, 40)
+            (
+                f"{nodes}",
+                f"{{scaling[{nodes} round_s]:.1f}}",
+                f"{{scaling[{nodes} cpu_s]:.2f}}",
+                f"{{scaling[{nodes} mb]:.1f}}",
+            )
+            for nodes in (5, 10, 20)
         ),
     ),
     "large": _table(

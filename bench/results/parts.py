@@ -73,7 +73,7 @@ def _sums(answer: Any) -> Figures:
 
 
 def _scaling(answer: Any) -> Figures:
-    return {f"{cost['nodes']} {name}": [cost[name]] for cost in answer for name in ("round_s", "mb")}
+    return {f"{cost['nodes']} {name}": [cost[name]] for cost in answer for name in ("round_s", "cpu_s", "mb")}
 
 
 def _large(answer: Any) -> Figures:
@@ -145,7 +145,7 @@ PARTS: Mapping[str, Part] = {
     "rounds": Part("python -m bench.rounds DATA --rounds 6 --interval 4", _rounds),
     "exchanges": Part("python -m bench.exchanges DATA --turns 4", _exchanges),
     "sums": Part("python -m bench.sums --sites 5 40", _sums),
-    "scaling": Part("python -m bench.scaling --modes direct --rounds 5 --out OUT", _scaling),
+    "scaling": Part("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Part("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large),
     "attacks": Part("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "strategies": Part("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),

@@ -1,7 +1,7 @@
 """``python -m tests.attacks``: the figures of docs/privacy.md, as tables.
 
 Of five sites one attacks. It sees each other one's update, as a leader does with the exchange ``sealed``, or only the
-sum, as everybody does with ``sum``. With MNIST it takes a quarter of an hour.
+sum, as everybody does with ``sum``. With MNIST it takes about twenty minutes.
 """
 
 import argparse

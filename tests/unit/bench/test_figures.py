@@ -89,7 +89,7 @@ def test_the_exponent_of_a_power_law_is_found() -> None:
         exponent([5.0, 5.0], [1.0, 2.0])
 
 
-def test_the_scaling_table_has_the_growth_under_each_mode_that_has_two_sizes() -> None:
+def test_the_scaling_table_has_the_growth_under_each_exchange_that_has_two_sizes() -> None:
     costs = [
         scaling.Cost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0),
         scaling.Cost(10, "direct", 2.0, 0.5, 16.0, 300.0, 1, 2.0),

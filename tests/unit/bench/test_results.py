@@ -86,7 +86,7 @@ def test_kills_have_a_median_and_a_worst_one() -> None:
 
 def test_sizes_are_told_apart() -> None:
     cost = scaling.Cost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0)
-    assert PARTS["scaling"].read([dataclasses.asdict(cost)]) == {"5 round_s": [1.0], "5 mb": [4.0]}
+    assert PARTS["scaling"].read([dataclasses.asdict(cost)]) == {"5 round_s": [1.0], "5 cpu_s": [0.5], "5 mb": [4.0]}
     large = large_cluster.Measured(10, 7.0, {}, 200.0, 300.0, 0.0, 100.0, 1.0, 900.0, 0.1, 1)
     found = PARTS["large"].read([dataclasses.asdict(large)])
     assert found == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
