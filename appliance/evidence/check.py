@@ -2,8 +2,7 @@
 
     python check.py EVIDENCE AUTHORITY [MODEL ...]
 
-AUTHORITY is the cluster's ca.pem: get it from the authority. MODEL is a safetensors file: you are told which version
-it is. Ends with 1, and says why, if anything is not as it was signed.
+AUTHORITY is the cluster's ca.pem, from the authority. MODEL is a safetensors file. Ends with 1 if anything is wrong.
 """
 
 import json
@@ -14,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -146,12 +146,11 @@ def check(evidence: Path, authority: Path, models: list[Path], kept: int = 10_00
     histories = [History(keys, each) for each in found["histories"]]
     yield f"study {study['name']} of the cluster {found['cluster']}: {digest}"
     yield from (f"first members, whom you must know yourself: {', '.join(each.voters())}" for each in histories)
-    approved, versions = found["unsigned"]["sites"], found["unsigned"]["versions"]
-    if approved or versions:
-        yield f"UNSIGNED, so anybody can have changed it: {len(versions)} versions, the word of {len(approved)} sites"
+    approved, unsigned, signed = found["unsigned"]["sites"], found["unsigned"]["versions"], []
+    if approved or unsigned:
+        yield f"UNSIGNED, so anybody can have changed it: {len(unsigned)} versions, the word of {len(approved)} sites"
     for step in found["steps"]:
-        history = histories[step["history"]]
-        for index, _, _, data, _ in history.entries(step):
+        for index, _, _, data, _ in histories[step["history"]].entries(step):
             said = unpack(data)[0]
             if said["type"] == "Demanded":
                 keys.add(said["certificate"])
@@ -162,19 +161,21 @@ def check(evidence: Path, authority: Path, models: list[Path], kept: int = 10_00
                 demand(f"entry {index} is about another study", holds=about)
                 approved[by] = change.get("approves", True)  # to start a study is to approve it
                 continue
-            version = said["version"]
-            last = versions[-1] if versions else {"version": version - 1, "digest": said["base"]}
-            follows = (version - last["version"], said["base"]) == (not said.get("is_tally"), last["digest"])
-            demand(f"version {version} does not follow version {last['version']}; ask other members", holds=follows)
-            voters = history.voters(index)
+            voters = histories[step["history"]].voters(index)
             silent = [each for each in voters if each not in said.get("absent", {}) and not approved.get(each)]
             if said["updates"] and len(voters) == said["members"]:
-                demand(f"version {version}: the approval of {', '.join(silent)} is missing", holds=not silent)
-            versions.append(said)
+                demand(f"version {said['version']}: the approval of {', '.join(silent)} is missing", holds=not silent)
+            signed.append(said)
     yield f"approved by: {', '.join(site for site, approves in sorted(approved.items()) if approves)}"
+    versions = sorted([*unsigned, *signed], key=lambda each: (each["version"], each.get("is_tally", False)))
+    of_one = [(a, b) for a, b in pairwise(signed) if a["term"] // 10**6 == b["term"] // 10**6]  # not of two clusters
+    for last, each in [*of_one, *pairwise(versions)]:
+        follows = (each["version"] - last["version"], each["base"]) == (not each.get("is_tally"), last["digest"])
+        demand(f"version {each['version']} does not follow version {last['version']}; ask other members", holds=follows)
     if versions:
         begin, last = versions[0]["version"], versions[-1]
         demand(f"the versions before {begin} are missing", holds=begin == 0 or len(versions) >= kept)
+        demand(f"nobody has signed version {last['version']}", holds=last in signed[-1:] or not signed)
         at, spent = datetime.fromtimestamp(last["committed_at"], UTC), last.get("epsilon", 0)
         yield f"versions {begin} to {last['version']}, the last of {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent:g}"
     for pair in found["contradictions"]:
@@ -184,9 +185,9 @@ def check(evidence: Path, authority: Path, models: list[Path], kept: int = 10_00
         demand("nobody has signed both of two contradictory claims", holds=place == where and one != another and nodes)
         yield f"CONTRADICT THEMSELVES, so they lied, or ran on an old copy of their state: {', '.join(nodes)}"
     for model in models:
-        number = {v["digest"]: v["version"] for v in versions}.get("sha256:" + sha256(model.read_bytes()).hexdigest())
-        demand(f"{model} is not a version of this study", holds=number is not None)
-        yield f"{model} is version {number}"
+        version = {v["digest"]: v for v in versions}.get("sha256:" + sha256(model.read_bytes()).hexdigest(), {})
+        demand(f"{model} is not a version of this study", holds=version)
+        yield f"{model} is version {version['version']}{', UNSIGNED' * (version in unsigned)}"
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """Writes the auditor's file, which shows how one study's models came about, with signatures. ``check.py`` reads it."""
 
 import base64
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from appliance.evidence.store import Found, said
+from appliance.raft.beginning import TERMS
 from appliance.raft.chain import digest_of
 from appliance.raft.durable import Roll
 from appliance.raft.membership import encode_membership
@@ -58,8 +59,6 @@ def evidence_of(
             shown.append(digest_of(entry) if found is None else entry)
         if any(isinstance(each, Entry) for each in shown):
             steps.append({"history": len(histories) - 1, **_step(stretch.before, shown, stretch.proof)})
-    # Not later versions: they will soon be in the store, or are lost, and an auditor must see that.
-    unsigned = [model for place, model in models.items() if not signed or place < min(signed)]
     text = msgspec.json.encode(study, order="sorted")
     content = {
         "format": FORMAT,
@@ -69,9 +68,28 @@ def evidence_of(
         "histories": [_history(roll) for roll in histories],
         "steps": steps,
         "contradictions": [[_proof(first), _proof(second)] for first, second in kept.contradictions],
-        "unsigned": {"sites": undecided, "versions": unsigned},
+        "unsigned": {"sites": undecided, "versions": _never_signed(lineage, signed)},
     }
     return msgspec.json.encode(content)
+
+
+def _never_signed(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
+    """Return the versions that a cluster found when it began: made by 0.1, or not yet committed when nodes were lost.
+
+    Others without signatures will soon be in the store, or are lost, and an auditor must see that.
+    """
+    found: list[GlobalModel] = []
+    gap: list[GlobalModel] = []
+    former = None
+    for model in lineage:
+        if _place(model) not in signed:
+            gap.append(model)
+            continue
+        beginning = model.term // TERMS
+        if beginning != former:
+            found += gap
+        gap, former = [], beginning
+    return gap if former is None else found
 
 
 def _place(model: GlobalModel) -> tuple[int, bool]:

@@ -143,6 +143,13 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
             "steps": steps_of(evidence, None)[:1] + steps_of(evidence, *range(9)),
         },
     }
+    signed = {version: unpack(unpack(b64decode(entry))[3]) for version, entry in entries_of(evidence).items()}
+    without = {**evidence, "steps": [each for each in evidence["steps"] if each not in steps_of(evidence, 3)]}
+    newest_one = {**signed[last], "version": last + 1, "base": signed[last]["digest"]}
+    forgeries |= {
+        "version 4 does not follow version 2(?#as unsigned)": replaced(without, signed[3]),
+        f"nobody has signed version {last + 1}": replaced(evidence, newest_one),
+    }
     for change in (better, cheaper, without_version, renumbered, swapped, refused):
         forgeries |= {
             f"(signatures are valid|signature of .* is not valid)(?#{change.__name__})": forged(evidence, change)
@@ -161,6 +168,18 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
     file.write_bytes(content)
     with pytest.raises(check.WrongError, match="not a version of this study"):
         list(check.check(file, authority, [file]))
+
+
+def entries_of(evidence: dict[str, Any]) -> dict[int, str]:
+    """Return the entries that make models, by their versions."""
+    shown = [each["entry"] for step in evidence["steps"] for each in step["entries"] if "entry" in each]
+    return {said["version"]: each for each in shown if "version" in (said := unpack(unpack(b64decode(each))[3]))}
+
+
+def replaced(evidence: dict[str, Any], version: Said) -> dict[str, Any]:
+    """Return the evidence with a version that nobody has signed."""
+    told = {name: value for name, value in version.items() if not isinstance(value, bytes)}
+    return {**evidence, "unsigned": {"sites": {}, "versions": [told]}}
 
 
 def steps_of(evidence: dict[str, Any], *versions: int | None) -> list[dict[str, Any]]:

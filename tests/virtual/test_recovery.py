@@ -10,6 +10,7 @@ from appliance.config.config import Config
 from appliance.evidence import check
 from appliance.node.recovery import recovery
 from appliance.raft.beginning import TERMS
+from appliance.storage import frames
 from appliance.words.ids import NodeName
 from appliance.words.requests import AddMember
 from appliance.words.settings import Privacy, Rounds
@@ -51,6 +52,15 @@ async def add(cluster: Cluster, first: NodeName, name: NodeName) -> None:
     await ask(cluster, first, AddMember(name, place.host, place.mesh_port, place.consensus_port))
 
 
+def forget_last_signatures(state: Path) -> None:
+    """Cut the newest evidence off, as if the machine had lost it, or never had it."""
+    content = (state / "evidence").read_bytes()
+    ends = [0]
+    while ends[-1] < len(content):
+        ends.append(frames.parse(content, ends[-1])[1])
+    (state / "evidence").write_bytes(content[: ends[-2]])
+
+
 def rounds_told(state: Path) -> int:
     """Return for how many rounds a site's account says that it has trained, in its only study."""
     [account] = json.loads((state / "trainer" / "privacy" / "digits.json").read_text()).values()
@@ -74,6 +84,7 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
         cluster.files_are_damaged()
         spent = {name: rounds_told(cluster.states[name]) for name in left}
         first = recover(cluster, *left)
+        forget_last_signatures(cluster.states[first])
         cluster.start(first)
         await cluster.until(lambda: cluster.leader == first)
         for name in left:
@@ -104,6 +115,10 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
 
         evidence = tmp_path / "evidence.json"
         evidence.write_bytes(await cluster[first].evidence("toy"))
-        _, *members, _, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [])
+        model = tmp_path / "model.safetensors"
+        model.write_bytes((await cluster[first].model_of(str(committed - 1), "toy"))[1])
+        _, *members, unsigned, _, _, found = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
         told = "first members, whom you must know yourself: "
         assert members == [f"{told}node0, node1, node2, node3, node4", f"{told}{first}"]
+        assert unsigned == "UNSIGNED, so anybody can have changed it: 1 versions, the word of 0 sites"
+        assert found == f"{model} is version {committed - 1}, UNSIGNED"
