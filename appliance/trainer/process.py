@@ -15,7 +15,7 @@ from appliance.site.assignment import Order
 from appliance.site.client import Ending, RoundOverError, Site, Work
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.own.meanwhile import Meanwhile
-from appliance.trainer.scheduling import compute_in_background, when_idle
+from appliance.trainer.scheduling import compute_in_background
 from appliance.trainer.session import Session
 from appliance.trainer.shared_status import SharedStatus
 from appliance.words.errors import ApplianceError, NodeGoneError, PrivacyError, RemoteError
@@ -53,6 +53,7 @@ def serve(
 
 
 def _prepare() -> None:
+    signal.set_wakeup_fd(-1)  # the parent's
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -144,8 +145,8 @@ class _Learner:
         if order.kind == "train":
             rows = (order.study.name, order.round, done.samples, order.study.task.data)
             log.info("study %s, round %d: trained on %d rows of %s", *rows, extra={"round": order.round})
-            # After the submit, and only in idle time: no round waits for this, it is for the site's status.
-            quality = when_idle(functools.partial(trainer.evaluate, done.weights, self._slate.beat))
+            # After the submit: no round waits for this, it is for the site's status.
+            quality = trainer.evaluate(done.weights, self._slate.beat)
             work.judged(quality.accuracy, quality.loss)
 
     def _base(self, digest: Digest) -> bytes:

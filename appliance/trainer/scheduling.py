@@ -1,16 +1,10 @@
 """How the kernel schedules threads that compute for long: after all urgent threads, and in long time slices."""
 
-import contextlib
 import ctypes
 import os
 import platform
 import struct
 import threading
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
-
-T = TypeVar("T")
 
 SLICE_S = 0.02
 """The kernel's default slices of 1 to 3 ms last one mini-batch. If several threads train on one core, each then finds
@@ -38,18 +32,6 @@ def compute_in_background(niceness: int) -> None:
     nice = os.getpriority(os.PRIO_PROCESS, thread) + niceness
     os.setpriority(os.PRIO_PROCESS, thread, nice)
     _set_slice(min(nice, 19))
-
-
-def when_idle(work: Callable[[], T]) -> T:
-    """Do the work only while the processor is otherwise idle; return its result."""
-
-    def give_way() -> None:
-        # The kernel or a service's filter may refuse. Then this work slows others down for a moment.
-        with contextlib.suppress(OSError):
-            os.sched_setscheduler(threading.get_native_id(), os.SCHED_IDLE, os.sched_param(0))
-
-    with ThreadPoolExecutor(1, "idle", initializer=give_way) as thread:
-        return thread.submit(work).result()
 
 
 def _set_slice(nice: int) -> None:

@@ -9,7 +9,9 @@ import ctypes
 import gc
 import logging
 import os
+import select
 import signal
+import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -33,7 +35,8 @@ LOOK_EVERY_S = 2.0
 TELL_WITHIN_S = 5.0
 """A node that hangs must not hold up this process: systemd would end it, and other nodes' tasks would wait."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
-_SIGNALS = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT}
+_ENDING = {signal.SIGTERM, signal.SIGINT}
+_SIGNALS = {signal.SIGCHLD, *_ENDING}
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +51,12 @@ class Supervisor:
 
     def run(self) -> None:
         """Run until a signal asks for the end, and all tasks' processes have ended."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        # Not blocked signals: libraries have threads here, and a signal to one of them would end the process.
+        self._signals, sender = socket.socketpair()
+        sender.setblocking(False)
+        signal.set_wakeup_fd(sender.fileno())
+        for number in _SIGNALS:
+            signal.signal(number, lambda *_: None)
         gc.freeze()  # the garbage collector would write to, and so copy, shared memory
         self._notifier.ready()
         while True:
@@ -60,9 +68,10 @@ class Supervisor:
 
     def _wait(self) -> None:
         """Wait for a signal, or until it is time to look again."""
-        came = signal.sigtimedwait(_SIGNALS, min(LOOK_EVERY_S, self._notifier.watchdog_interval_s or LOOK_EVERY_S))
+        wait_s = min(LOOK_EVERY_S, self._notifier.watchdog_interval_s or LOOK_EVERY_S)
+        came = self._signals.recv(4096) if select.select([self._signals], [], [], wait_s)[0] else b""
         self._notifier.alive()
-        if came is not None and came.si_signo != signal.SIGCHLD:
+        if not _ENDING.isdisjoint(came):
             self._is_to_end = True
 
 
@@ -114,8 +123,10 @@ class Supervised:
         self._slate.clear()
         self._beats, self._moved_at, self._kill_at = -1, now, float("inf")
         parent = os.getpid()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
         child = os.fork()
         if child:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             self._process = child
             return
         os.setpgid(0, 0)

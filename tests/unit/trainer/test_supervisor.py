@@ -1,5 +1,6 @@
 """The trainer's first process, and a node that hangs."""
 
+import signal
 import socket
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from appliance.trainer.approvals import Approvals
 from appliance.trainer.session import Session
 from appliance.words.clock import system_clock
 from appliance.words.studies import Study
+from tests.process.waiting import pass_time
 
 
 def _never(_: Study) -> Session:
@@ -47,3 +49,25 @@ with Refusing():
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_the_trainer_goes_on_after_it_was_stopped_and_continued() -> None:
+    code = """
+from appliance.trainer import supervisor
+
+class Task:
+    def look(self, now, *, is_to_end):
+        print("looks", flush=True)
+
+supervisor.LOOK_EVERY_S = 0.1
+supervisor.Supervisor([Task()]).run()
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        process.send_signal(signal.SIGSTOP)
+        pass_time(0.3)  # longer than it waits for a signal
+        process.send_signal(signal.SIGCONT)
+        looked = [process.stdout.readline() for _ in range(5)]
+        process.terminate()
+    assert looked == ["looks\n"] * 5
