@@ -97,5 +97,8 @@ async def served(
     try:
         yield
     finally:
+        # A connection that asyncio has just accepted when its server closes would stay open (CPython issue 109564).
+        asyncio.get_running_loop().remove_reader(listener)
+        await asyncio.sleep(0)
         accepting.close()
         await runner.cleanup()
