@@ -38,11 +38,9 @@ from appliance.storage.judgements import Judgement
 from appliance.words.ids import Digest, Monotonic, NodeName
 from appliance.words.measures import ACCURACY
 from appliance.words.models import GlobalModel, Metrics
-from appliance.words.sites import REASONS, REFUSED, Absence, listed
+from appliance.words.sites import AWAY, REASONS, REFUSED, Absence, listed
 
 _ROUNDS_COMPARED = 3
-_AWAY: tuple[Absence, ...] = ("down", "stopped")
-"""Reasons for an absence that are over once the node is heard again."""
 
 Who = Literal["node", "participant", "aggregator"]
 
@@ -333,8 +331,8 @@ def _since_then(
     def is_over(node: NodeName, why: Absence) -> bool:
         known = nodes.get(node, NodeView())
         if node not in up or known.version is None:
-            return node in up and why in _AWAY
-        return why in (*_AWAY, "trainer") or (why == "disk" and not is_low(known.disk))
+            return node in up and why in AWAY
+        return why in (*AWAY, "trainer") or (why == "disk" and not is_low(known.disk))
 
     return {node: why for node, why in absent.items() if not is_over(node, why)} | _lacking(up, nodes)
 

@@ -180,6 +180,8 @@ def _of_the_sites(status: Status) -> Iterator[ProblemView]:
         if absence == "down":
             what, way = f"{node} is down.", status.network.ways.get(node, "")
             if node not in down(status):
+                if status.leader in (None, status.node):
+                    continue  # it is back, and no leader has announced that yet
                 what = f"{status.leader} does not hear {node}, and {status.node} does."
                 cure = Cure(f"Mend the network between {status.leader} and {node}.", STATUS)
             elif way:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from appliance.words.ids import Digest, NodeName, Round
-from appliance.words.models import GlobalModel, LockedSum, RoundKind
+from appliance.words.models import GlobalModel, LockedSum, Metrics, RoundKind
 from appliance.words.studies import FirstModel, Study
 
 
@@ -19,6 +19,7 @@ class Agenda:
         maker: the node that made the head, or the first model, and so should have it.
         refused: the sites that have refused a study that only judges: its round waits for all others.
         locked: the sum of the round's updates, which is committed and yet to be opened; None: they are to be collected.
+        judged: how good the last model was found to be before, if the study went back to it: nobody judges it again.
         sites: those whose updates were added up on this head before: only theirs may be again. None: nobody's were.
     """
 
@@ -30,6 +31,7 @@ class Agenda:
     maker: NodeName = ""
     locked: LockedSum | None = None
     refused: frozenset[NodeName] = frozenset()
+    judged: Metrics | None = None
     sites: tuple[NodeName, ...] | None = None
 
     @property

@@ -4,6 +4,7 @@ import itertools
 import math
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 
 from appliance.rounds import actions as do
 from appliance.rounds.agenda import Agenda
@@ -403,7 +404,7 @@ class Aggregator:
             return
         if agenda is None or now < self._pace.next_opening:
             return
-        if agenda.head is None:
+        if agenda.head is None or agenda.judged is not None:
             self._bring_back(agenda, agenda.base, now)
             return
         self._pace.opened(now)
@@ -431,14 +432,21 @@ class Aggregator:
     def _bring_back(self, agenda: Agenda, digest: Digest, now: Monotonic, back: WayBack | None = None) -> None:
         """Commit a model that is here already, in the place of a round."""
         members = len(self.electorate.members)
-        self._current = Collected(agenda, now, now, back=back, members=members)
+        self._current = Collected(agenda, now, now, back=back, members=members, judged=agenda.judged)
         self._actions.append(do.BringBack(self._term, agenda.round, digest))
         self._enter(Phase.AGGREGATING, now)
 
     def _withhold(self, current: Collected, reason: str, now: Monotonic) -> None:
-        """End a round with its base: what its sites have trained is lost, and never masked again."""
-        if current.agenda.head is not None:
-            self._bring_back(current.agenda, current.agenda.base, now, WayBack(current.agenda.head, reason))
+        """End a round with its base: what its sites have trained is lost, and never masked again.
+
+        A study's last model stays without a judgement.
+        """
+        agenda, back = replace(current.agenda, locked=None), None
+        if agenda.kind == "judge":
+            self._actions.append(do.Note("warning", f"nobody can tell how good the study's last model is: {reason}"))
+        elif agenda.head is not None:
+            back = WayBack(agenda.head, reason)
+        self._bring_back(agenda, agenda.base, now, back)
 
     def _make_key(self, now: Monotonic) -> None:
         """Ask for a fresh key; no round opens until it is there."""

@@ -92,7 +92,7 @@ def _opening(
     head = round_.agenda.head
     assert head is not None  # noqa: S101 - updates are trained on it
     absent = electorate.absent(round_, head.absent)
-    unheard = head.absent.keys() - round_.heard
+    unheard = (head.absent.keys() & absent.keys()) - round_.heard
     return Opening(
         cluster=announcement.cluster,
         leader=announcement.leader,

@@ -59,7 +59,7 @@ class Collected(Attendance):
     """The round under way, from its opening to its commit.
 
     Attributes:
-        updates: what gathers them; None if an earlier model is brought back instead.
+        updates: what gathers the sites' updates; None if the round needs none.
         digest: of the proposed model; empty until it is made.
         stored_by: nodes that hold the proposed model durably.
         members: how many nodes the cluster had when the round closed.
@@ -86,7 +86,7 @@ class Collected(Attendance):
     @property
     def makes_lock(self) -> bool:
         """Whether the round gives a locked sum, and no model yet."""
-        return self.agenda.is_summed and not (self.agenda.head is None or self.agenda.locked or self.back)
+        return self.agenda.is_summed and self.updates is not None
 
     @property
     def counted(self) -> int:
@@ -143,7 +143,7 @@ class Collected(Attendance):
     def as_proposed(self, cluster: str, leader: NodeName, term: Term) -> Proposed:
         """Return the leader's statement about the proposed model."""
         kind: Literal["model", "sum", "opened", "earlier"] = "model"
-        if self.back is not None or self.agenda.head is None:
+        if self.back is not None or (self.updates is None and self.agenda.locked is None):
             kind = "earlier"
         elif self.agenda.is_summed:
             kind = "sum" if self.makes_lock else "opened"

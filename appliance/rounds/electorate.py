@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from appliance.rounds.attendance import Attendance
 from appliance.words.ids import Monotonic, NodeName
 from appliance.words.quorum import quorum
-from appliance.words.sites import Absence
+from appliance.words.sites import AWAY, Absence
 from appliance.words.studies import Study
 
 STUCK_S = 15.0
@@ -104,9 +104,10 @@ class Electorate:
         """Return the members from which no update can come, and why.
 
         ``before``: who was absent in the last round. That holds until a member reports: else each round would begin
-        with the news that all are well.
+        with the news that all are well. Whether a member is still down, the leader sees for itself.
         """
-        unheard = {member: why for member, why in before.items() if member in self.members - round_.heard}
+        silent = self.members - round_.heard
+        unheard = {member: why for member, why in before.items() if member in silent and why not in AWAY}
         return {**unheard, **self.out_of_reach(), **round_.absent}
 
     @property

@@ -350,8 +350,18 @@ class Studies:
             kind = "describe"
         locked = self.locked if self.locked is not None and self.locked.study == state.study.name else None
         refused = {site for site, approves in state.sites.items() if state.study.only_judges and not approves}
-        sites = None if head is None else state.summed.get(head.digest)
-        return Agenda(state.study, state.first, head, self.next_round, kind, maker, locked, frozenset(refused), sites)
+        return Agenda(
+            state.study,
+            state.first,
+            head,
+            self.next_round,
+            kind,
+            maker,
+            locked,
+            frozenset(refused),
+            judged=state.lineage.race.known(head.digest) if head is not None and kind == "judge" else None,
+            sites=None if head is None else state.summed.get(head.digest),
+        )
 
     # --- for one node ------------------------------------------------------------------------------------------------
 
@@ -375,6 +385,8 @@ class Studies:
 
 def _verdict(found: StudyState, tally: GlobalModel) -> str:
     """Return a text such as "it has judged its model at 2 of 3 sites, not at node2 (down)"."""
+    if not tally.updates:
+        return "nobody could read what the sites had found; start another study that judges the model"
     text = found.outcome if tally.judged else "no site has enough test rows to judge its model"
     if tally.updates == tally.members or not tally.judged:
         return text

@@ -8,6 +8,8 @@ from appliance.words.ids import NodeName
 Absence = Literal[
     "down", "stopped", "unreachable", "disk", "storage", "trainer", "task", "approval", "privacy", "hours", "late"
 ]
+AWAY: tuple[Absence, ...] = ("down", "stopped")
+"""Reasons for an absence that are over once the node is heard again."""
 
 REASONS: dict[Absence, str] = {
     "down": "down",

@@ -63,7 +63,7 @@ async def test_a_claim_to_the_last_possible_term_ends_no_elections(tmp_path: Pat
 @on_virtual_time
 async def test_a_member_asks_every_leader_to_resign(tmp_path: Path) -> None:
     """Each follows one such request of this member, and then leads on."""
-    async with running(tmp_path) as cluster:
+    async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         hostile = next(name for name in cluster.configs if name != cluster.leader)
 

@@ -55,7 +55,7 @@ async def test_one_site_with_a_faulty_task_harms_nobody_else(tmp_path: Path, how
 async def test_a_task_that_fails_everywhere_lets_the_next_study_train_and_causes_no_election(
     tmp_path: Path, how: str
 ) -> None:
-    async with running(tmp_path, task=odd(how)) as cluster:
+    async with running(tmp_path, nodes=3, task=odd(how)) as cluster:
         await cluster.reaches(0)
         await cluster.run(300)
         leader = await cluster.led()

@@ -209,7 +209,7 @@ async def test_a_deleted_study_leaves_no_models(tmp_path: Path) -> None:
 @on_virtual_time
 async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: Path) -> None:
     """Whether that site led the cluster or not."""
-    async with running(tmp_path, nodes=6, rounds=Rounds(last=20, interval_s=5, deadline_s=60)) as cluster:
+    async with running(tmp_path, nodes=6, rounds=Rounds(last=8, interval_s=5, deadline_s=60)) as cluster:
         await cluster.reaches(0)
         leader = await cluster.led()
         other = next(name for name in cluster.configs if name != leader)
@@ -217,7 +217,7 @@ async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: 
             await start(cluster, name, msgspec.structs.replace(toy_study(study), training=Training(seed=seed)))
         firsts = {found.first.digest for found in cluster[leader]._core.studies.by_name.values()}
         assert len(firsts) == 3, "each study begins with a model of its own"
-        await cluster.run(60)
+        await cluster.run(20)
         cluster.kill(leader)
         cluster.kill(other)
         await ends(cluster, "toy", "second", "third")

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -14,6 +15,7 @@ from appliance.aggregation.coarse import coarse
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.digits import Digits
 from appliance.exchange.sum import work
+from appliance.node.sums.participating import SumsParticipating
 from appliance.rounds.actions import AggregatorAction
 from appliance.rounds.agenda import Agenda
 from appliance.rounds.collected import Made, Phase
@@ -37,6 +39,17 @@ def help_no_more(cluster: Cluster, *names: NodeName) -> None:
     """Have these nodes send nothing that opens a sum."""
     for name in names:
         vars(cluster[name]._conductor._sums)["_help_to_open"] = lambda *_: None
+
+
+def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
+    """Return a method that helps to open sums, but nobody does any more once ``is_over`` is true."""
+    helps = SumsParticipating._help_to_open
+
+    def help_to_open(self: SumsParticipating, *what: Any) -> None:
+        if not is_over():
+            helps(self, *what)
+
+    return help_to_open
 
 
 @on_virtual_time
@@ -159,6 +172,37 @@ async def test_no_two_sums_on_one_model_have_the_updates_of_other_sites(tmp_path
         back, on, following = cluster.lineage[rolled_back : rolled_back + 3]
         assert (back.rolled_back_to, on.updates, following.updates) == (3, 0, 4)
         assert on.because == f"on version {back.version}, nobody can train again without {missing}"
+
+
+@on_virtual_time
+async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path) -> None:
+    """Only the sites that have judged this model may do it again, so nobody does."""
+    async with running(tmp_path, privacy=SUM, rounds=Rounds(last=4, interval_s=0.0, deadline_s=10.0)) as cluster:
+        await cluster.reaches(5)
+        leader = await cluster.led()
+        cluster.kill(next(name for name in cluster.configs if name != leader))
+        await ask(cluster, leader, RollBack(3))
+        await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=20.0)
+        back, tally = cluster.lineage[-2:]
+        assert (back.rolled_back_to, tally.updates, tally.absent) == (3, 0, {})
+        assert tally.judged == cluster.lineage[4].judged is not None
+        assert cluster[leader]._core.studies.by_name["toy"].why == "it has trained 4 rounds"
+
+
+@on_virtual_time
+async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tmp_path: Path) -> None:
+    privacy, rounds = Privacy("sum", colluding=2), Rounds(last=3, interval_s=0.0, deadline_s=10.0)
+    async with running(tmp_path, privacy=privacy, rounds=rounds) as cluster:
+        await cluster.reaches(3)
+        leader = await cluster.led()
+        study = cluster[leader]._core.studies.by_name["toy"]
+        first = next(name for name in cluster.configs if name != leader)
+        with mock.patch.object(SumsParticipating, "_help_to_open", helping_until(lambda: bool(study.outcome))):
+            await cluster.until(lambda: bool(study.outcome) and cluster[leader]._core.studies.locked is not None)
+            cluster.kill(first)
+            await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=30.0)
+        tally = cluster.lineage[-1]
+        assert (tally.updates, tally.judged) == (0, None)
 
 
 @on_virtual_time

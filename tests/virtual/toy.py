@@ -44,7 +44,7 @@ def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
 
     ``options``: ``odd``, and ``at``: in these shards alone; ``more``: so many samples more; ``classes``: as ``Task``.
     """
-    count = LEAST_SAMPLES * 2**data.shard + options.get("more", 0)
+    count = LEAST_SAMPLES * 2 ** (data.shard % 10) + options.get("more", 0)
     features = torch.from_numpy(np.random.default_rng(data.shard).standard_normal((count + 20, 4)).astype(np.float32))
     targets = (features.sum(1) > 0).long()
     task = Toy(Samples(features[20:], targets[20:]), Samples(features[:20], targets[:20]), shard=data.shard)

@@ -343,6 +343,12 @@ def test_a_node_that_only_the_leader_does_not_hear_is_not_down() -> None:
     assert "Start" not in problem.todo
 
 
+@pytest.mark.parametrize("leader", ["node0", None])
+def test_no_network_is_blamed_for_a_node_that_is_just_back(leader: str | None) -> None:
+    sites = {**healthy().sites, "node4": SiteView("missing", REASONS["down"])}
+    assert [problem for problem in healthy(sites=sites, leader=leader).problems if problem.node == "node4"] == []
+
+
 def test_a_node_that_ended_for_a_full_disk_needs_space_and_no_start() -> None:
     sites = {**healthy().sites, "node4": SiteView("missing", REASONS["disk"])}
     [problem] = healthy(sites=sites, peers={**dict.fromkeys(NODES[1:], "up"), "node4": "down"}).problems

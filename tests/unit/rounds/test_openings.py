@@ -1,5 +1,6 @@
 """What an opening says can always be sent, and settings without a quorum mean a majority."""
 
+import msgspec
 import pytest
 
 from appliance.exchange.gathering import gathering_for
@@ -15,11 +16,15 @@ from tests.unit.rounds.entries import agenda, model
 HEAD = model(4)
 
 
-def _opened(members: int, rounds: Rounds, strategy: StrategyName = "mean") -> tuple[Aggregator, Monotonic]:
+def _opened(
+    members: int, rounds: Rounds, strategy: StrategyName = "mean", **head: object
+) -> tuple[Aggregator, Monotonic]:
     now = Monotonic(50.0)
     nodes = frozenset(f"node{index}" for index in range(members))
     aggregator = Aggregator("node0", "c", nodes, {HEAD.digest}, key_rounds=100, gather=gathering_for)
-    aggregator.lead(1, agenda(HEAD, rounds=rounds, aggregation=Aggregation(strategy)), now)
+    aggregator.lead(
+        1, agenda(msgspec.structs.replace(HEAD, **head), rounds=rounds, aggregation=Aggregation(strategy)), now
+    )
     aggregator.key_ready(1, bytes(32), bytes(256), now)
     aggregator.take(sealed.TokenKeyMade(bytes(256)), now, of=(1, 5))
     assert aggregator.phase is Phase.COLLECTING
@@ -52,6 +57,15 @@ def test_the_seconds_left_are_never_negative(later: float) -> None:
     opening = _opening(aggregator, now + later)
     assert 0.0 <= opening.deadline_s <= 60.0
     assert decode_statement(encode(opening)) == opening
+
+
+def test_a_member_that_is_heard_again_is_not_called_down_though_it_has_not_reported() -> None:
+    absent = {"node1": "down", "node2": "stopped", "node3": "disk", "node4": "down"}
+    aggregator, now = _opened(5, Rounds(), absent=absent)
+    aggregator.live_changed(frozenset({"node1", "node2", "node3"}), now)
+    opening = _opening(aggregator, now + 1)
+    assert opening.absent == {"node3": "disk", "node4": "down"}
+    assert opening.training == ("node0", "node1", "node2")
 
 
 def test_the_longest_deadline_that_a_configuration_allows_can_be_said() -> None:

@@ -163,6 +163,7 @@ def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_fin
             "it has judged its model at 1 of 3 sites, not at node1 (down), node2 (it has refused the study)",
         ),
         (None, {"updates": 3}, "no site has enough test rows to judge its model"),
+        (None, {}, "nobody could read what the sites had found; start another study that judges the model"),
     ],
 )
 def test_a_finished_model_is_judged_and_not_changed(
