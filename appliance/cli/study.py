@@ -22,7 +22,7 @@ from appliance.steering import deciding
 from appliance.trainer.code import differences
 from appliance.words.ids import short
 from appliance.words.requests import Steer
-from appliance.words.settings import Data, TaskSettings
+from appliance.words.settings import LEAST_UPDATES, Data, TaskSettings
 from appliance.words.sites import REASONS, REFUSED
 
 NAME = click.argument("name")
@@ -111,6 +111,8 @@ def _facts(found: StudyDetails, config: Config) -> Iterator[tuple[str, str]]:
     judges = "none: the sites judge a finished model, and train nothing" if found.study.only_judges else ""
     yield "rounds", judges or last + patience
     yield "exchange", _EXCHANGES[found.study.privacy.exchange]
+    if not judges and found.study.updates_needed(members=2) < LEAST_UPDATES:  # a larger cluster may lose members
+        yield "", "trusted_sites: in a round of two sites, the other one can calculate this site's update"
     leaves = "how good the model is on this site's test rows"
     yield "leaves here", f"once: {leaves}" if judges else f"in each round: the trained weights, and {leaves}"
     if found.study.privacy.exchange == "sum" and not judges:

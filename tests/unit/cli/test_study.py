@@ -18,7 +18,7 @@ from appliance.trainer.code import code_digest
 from appliance.words.errors import OperatorError
 from appliance.words.ids import digest_of, short
 from appliance.words.requests import Decide, Steer
-from appliance.words.settings import Privacy, StudiesSettings, TaskSettings
+from appliance.words.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.words.studies import Study
 from tests.ports import free_ports
 from tests.unit.operator.entries import LOANS, details
@@ -139,6 +139,17 @@ async def test_what_this_site_lacks_is_named_and_what_it_may_do(folder: Path, fa
         f"to take part  p2pfl-node study approve ours --digest {short(found.study.digest)}",
     ):
         assert "".join(line.split()) in shown
+
+
+@pytest.mark.parametrize("exchange", ["sealed", "sum"])
+@pytest.mark.parametrize(("trusted", "quorum", "is_told"), [(True, None, True), (True, 3, False), (False, 2, False)])
+async def test_a_study_that_allows_rounds_of_two_sites_says_what_they_tell(
+    folder: Path, fake: FakeNode, exchange: ExchangeName, trusted: bool, quorum: int | None, is_told: bool
+) -> None:
+    study = Study("ours", rounds=Rounds(quorum=quorum), privacy=Privacy(exchange, trusted_sites=trusted))
+    fake.details = [details(study)]
+    shown = " ".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
+    assert ("the other one can calculate this site's update" in shown) == is_told
 
 
 async def test_a_study_that_is_not_there(folder: Path, fake: FakeNode) -> None:
