@@ -17,8 +17,8 @@ ELECTION_TAKES_S = 10.0
 """With the default settings, elections are much faster."""
 LEAST_AGAINST_LIARS = 4
 """The fewest members with which a cluster withstands one that lies."""
-PLANNED = frozenset({REASONS["hours"], REFUSED})
-"""Reasons for being missing that an operator has chosen. They are shown, but not as problems."""
+PLANNED = frozenset({REASONS["hours"], REASONS["repeated"], REFUSED})
+"""Reasons for being missing that follow from what an operator or a study has chosen. They are shown, but not as problems."""
 
 _TOLD = (REASONS["stopped"], REASONS["disk"])
 """Reasons that a node gives when it ends."""

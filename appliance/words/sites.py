@@ -6,7 +6,18 @@ from typing import Literal
 from appliance.words.ids import NodeName
 
 Absence = Literal[
-    "down", "stopped", "unreachable", "disk", "storage", "trainer", "task", "approval", "privacy", "hours", "late"
+    "down",
+    "stopped",
+    "unreachable",
+    "disk",
+    "storage",
+    "trainer",
+    "task",
+    "approval",
+    "privacy",
+    "hours",
+    "late",
+    "repeated",
 ]
 AWAY: tuple[Absence, ...] = ("down", "stopped")
 """Reasons for an absence that are over once the node is heard again."""
@@ -23,6 +34,7 @@ REASONS: dict[Absence, str] = {
     "privacy": "its privacy budget is spent",
     "hours": "outside its training hours",
     "late": "it did not finish in time",
+    "repeated": "it was not in the first sum on this model",
 }
 REFUSED = "it has refused the study"
 """Said in place of "approval" once its operator has decided."""

@@ -40,6 +40,7 @@ class _Attempt:
 
     Attributes:
         until: the deadline for its members.
+        absent: why the other sites were not named. They may be ready by the time that the sum is complete.
         arrived: members whose masked updates are here.
         held: holders that said that they have their shares.
         missing: what each holder said that it lacks of others.
@@ -47,6 +48,7 @@ class _Attempt:
 
     roster: Roster
     until: Monotonic
+    absent: dict[NodeName, Absence]
     arrived: set[NodeName] = field(default_factory=set)
     held: set[NodeName] = field(default_factory=set)
     missing: dict[NodeName, frozenset[NodeName]] = field(default_factory=dict)
@@ -154,7 +156,7 @@ class SummedGathering:
         what = study.name, study.digest, self._agenda.round, next(chair.attempts), self._agenda.base
         names = (tuple(sorted(each)) for each in (electorate.members, members, holders))
         roster = Roster(chair.cluster, chair.node, chair.term, *what, *names)
-        self._attempt = _Attempt(roster, _patience(chair.transfer, now))
+        self._attempt = _Attempt(roster, _patience(chair.transfer, now), self._reasons(round_))
         return Gathered(is_news=True, actions=notes)
 
     @property
@@ -174,11 +176,15 @@ class SummedGathering:
 
     def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
         """As ``Gathering.missing``."""
-        electorate = self._chair.electorate
-        out = electorate.members - set(() if self.roster is None else self.roster.members)
-        late: dict[NodeName, Absence] = dict.fromkeys(out, "late")
-        known = {**electorate.out_of_reach(), **round_.absent}
-        return late | {member: why for member, why in known.items() if member in out}
+        attempt = self._attempt
+        out = self._chair.electorate.members - set(() if attempt is None else attempt.roster.members)
+        known = ({} if attempt is None else attempt.absent) | self._reasons(round_)
+        otherwise: Absence = "late" if self._agenda.sites is None else "repeated"
+        return {member: known.get(member, otherwise) for member in out}
+
+    def _reasons(self, round_: Attendance) -> dict[NodeName, Absence]:
+        """Return the members that can't train now, and why."""
+        return self._chair.electorate.out_of_reach() | round_.absent
 
     def progress(self, round_: Attendance) -> str:
         """As ``Gathering.progress``."""

@@ -22,7 +22,7 @@ def test_a_healthy_cluster_has_no_problem() -> None:
     assert (status.problems, set(status.must_be_zero.values()), status.verdict) == ([], {0}, "All is well.")
 
 
-@pytest.mark.parametrize("absence", sorted(set(REASONS) - {"hours"}))
+@pytest.mark.parametrize("absence", sorted(set(REASONS) - {"hours", "repeated"}))
 def test_every_reason_to_be_missing_has_a_cure(absence: Absence) -> None:
     [problem] = missing(absence).problems
     assert (problem.kind, problem.node) == (f"site-{absence}", "node4")
