@@ -14,7 +14,7 @@ from appliance.raft.proof import SigningKeys, content_of
 from appliance.raft.ready import Outbox, Role, RoleChange
 from appliance.raft.tally import ElectionOutcome
 from appliance.raft.timeout import ElectionTimeout
-from appliance.words.ids import Monotonic, NodeName
+from appliance.words.ids import Monotonic, NodeName, Term
 from appliance.words.settings import Consensus
 
 
@@ -64,6 +64,11 @@ class Roles:
         if self.leadership is not None:
             return Role.LEADER
         return Role.FOLLOWER if self.candidacy is None else Role.CANDIDATE
+
+    @property
+    def term(self) -> Term:
+        """The leader's term, though this node may have stood in a later one; without a leader, its own latest."""
+        return self.ballot.term if self.lease.leader is None else self.lease.term
 
     @property
     def next_deadline(self) -> Monotonic:
@@ -229,7 +234,7 @@ class Roles:
 
     def _note(self) -> None:
         """Tell of a change of role, term or leader."""
-        self._out.note(RoleChange(self.role, self.ballot.term, self.lease.leader))
+        self._out.note(RoleChange(self.role, self.term, self.lease.leader))
 
     # --- following others ---------------------------------------------------------------------------------------------
 

@@ -1,10 +1,14 @@
 """Packets that come late, or in one direction only: consensus goes on."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from appliance.words.settings import Rounds
+from appliance.raft.core import Raft
+from appliance.raft.messages import RaftMessage, RequestVote
+from appliance.words.ids import Monotonic, NodeName
+from appliance.words.settings import Consensus, ExchangeName, Privacy, Rounds
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 
@@ -53,3 +57,36 @@ async def test_a_leader_cut_off_in_one_direction(tmp_path: Path, way: str) -> No
         await cluster.until(lambda: cluster[former]._core.leader == successor)
         assert cluster[successor]._core.term == term, "its return needs no election"
         await cluster.advances(1)
+
+
+@pytest.mark.parametrize("exchange", ["sealed", "sum"])
+@on_virtual_time
+async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, exchange: ExchangeName) -> None:
+    """It wins its trial while the leader is silent. The leader is back before the vote, and leads an earlier term."""
+    slow = Consensus(heartbeat_interval_s=0.5, election_timeout_s=20.0)  # the second node would stand a second later
+    async with running(tmp_path, nodes=3, privacy=Privacy(exchange), consensus=slow, rounds=Rounds(interval_s=2.0)) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        term, others = cluster[leader]._core.term, sorted(cluster.configs.keys() - {leader})
+        step, stood = Raft.step, set()
+
+        def step_or_lose(self: Raft, sender: NodeName, message: RaftMessage, now: Monotonic) -> None:
+            if isinstance(message, RequestVote) and not message.trial:
+                stood.add(sender)
+            elif stood or sender != leader:
+                step(self, sender, message, now)
+
+        with mock.patch.object(Raft, "step", step_or_lose):
+            for name in others:
+                cluster[name]._shells.consensus._on_parted(leader)  # type: ignore[attr-defined]
+            await cluster.until(lambda: stood)
+            await cluster.run(2.0)
+        await cluster.advances(2, within_s=30.0)
+        assert {(node._core.leader, node._core.term) for node in cluster.up.values()} == {(leader, term)}
+        assert cluster.lineage[-1].updates == 3
+
+        [ahead] = stood
+        await cluster.stop(ahead)
+        cluster.start(ahead)
+        await cluster.advances(2, within_s=30.0)
+        assert (cluster.lineage[-1].term, cluster.lineage[-1].updates) == (term, 3)

@@ -207,6 +207,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     bench.propose("a", b"x")
     bench.pass_time(2 * HEARTBEAT)
     assert (bench.leaders(), bench.data("c")) == ({"a"}, [b"x"])
+    assert (bench.changes["c"][-1].term, bench.changes["c"][-1].leader) == (1, "a"), "a does not lead term 2"
     bench.down = {"b"}  # now c's signature is needed
     bench.pass_time(6 * TIMEOUT)
     (leader,) = bench.leaders()
