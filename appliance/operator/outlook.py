@@ -18,7 +18,7 @@ ELECTION_TAKES_S = 10.0
 LEAST_AGAINST_LIARS = 4
 """The fewest members with which a cluster withstands one that lies."""
 PLANNED = frozenset({REASONS["hours"], REASONS["repeated"], REFUSED})
-"""Reasons for being missing that follow from what an operator or a study has chosen. They are shown, but not as problems."""
+"""Reasons for being missing that are intended. They are shown, but not as problems."""
 
 _TOLD = (REASONS["stopped"], REASONS["disk"])
 """Reasons that a node gives when it ends."""
