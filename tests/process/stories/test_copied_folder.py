@@ -16,8 +16,11 @@ def test_a_node_that_runs_twice_is_named_on_every_node(make_cluster: MakeCluster
     cluster.wait_version(1)
     true = cluster["node2"]
     folder = true.folder.with_name("copy")
-    shutil.copytree(true.folder, folder, ignore=shutil.ignore_patterns("*.sock"))
+    true.stop()  # or it removes files while they are copied, as its trainer does
+    shutil.copytree(true.folder, folder, ignore=shutil.ignore_patterns("*.sock", "trainer"))
+    cluster.start(true.name)
     copy = NodeProcess(folder / "node.toml")
+    copy.has_trainer = False
     port = free_ports(3)
     elsewhere = msgspec.structs.replace(copy.config.me, mesh_port=port)
     members = {**copy.config.cluster.members, "node2": elsewhere}

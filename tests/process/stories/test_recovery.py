@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from appliance.words.ids import NodeName
-from appliance.words.settings import ExchangeName, Rounds, StudiesSettings
+from appliance.words.settings import ExchangeName, Models, Rounds, StudiesSettings
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.stories.machines import EACH, blocks
@@ -27,6 +27,8 @@ def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: 
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))
     left = [cluster[name] for name in LEFT]
     cluster[CAREFUL].change(studies=StudiesSettings(accept="ask"))
+    for node in left:
+        node.change(models=Models(keep=1000))  # however many rounds there are meanwhile
     cluster.start()
     cluster.wait_first_model(60)
     _call(cluster[CAREFUL], "study", "approve", "ann")
@@ -56,7 +58,10 @@ def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: 
         now = node.lineage()
         cluster.check_rounds(now)
         assert [model.digest for model in now[: len(lineage)]] == [model.digest for model in lineage]
-        assert files[node.name].items() <= _models(node).items(), "no model has come again"
+        # Not a proposed model that was never committed: the node removes that one.
+        kept = {(model.digest, inode) for model in lineage if (inode := files[node.name].get(model.digest))}
+        assert kept
+        assert kept <= _models(node).items(), "no model has come again"
         assert "Traceback" not in node.log()
     assert now[-1].updates == 3
 
@@ -105,5 +110,5 @@ def _add(cluster: Cluster, first: NodeProcess, node: NodeProcess, members: list[
 
 
 def _models(node: NodeProcess) -> dict[str, int]:
-    """Return the model files of a node, and by which inode they are known: another one if they came again."""
-    return {path.name: path.stat().st_ino for path in (node.config.state / "models").glob("*.safetensors")}
+    """Return the inode of each model on a node's disk, by digest: another one if the model came again."""
+    return {f"sha256:{path.stem}": path.stat().st_ino for path in (node.config.state / "models").glob("*.safetensors")}
