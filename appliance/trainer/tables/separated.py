@@ -64,8 +64,11 @@ class Separated:
         except pa.ArrowInvalid as error:
             raise OperatorError(f"{self._path}: {self._other_length() or shown(str(error))}") from None
 
-    def _read(self, types: Mapping[int, pa.DataType], block: int = _BLOCK) -> dict[int, pa.ChunkedArray]:
+    def _read(
+        self, types: Mapping[int, pa.DataType], block: int = _BLOCK, *, skips_blanks: bool = False
+    ) -> dict[int, pa.ChunkedArray]:
         width = len(self.names)
+        encoding = "utf8" if self.encoding.name == "utf-8-sig" else self.encoding.name
 
         def invalid(row: pyarrow.csv.InvalidRow) -> str:
             return "error" if row.text.strip() or width == 1 else "skip"
@@ -74,14 +77,19 @@ class Separated:
             found = pyarrow.csv.read_csv(
                 self._path,
                 pyarrow.csv.ReadOptions(
-                    encoding="utf8" if self.encoding.name == "utf-8-sig" else self.encoding.name,
+                    # Both the handler and a decoder are Python's objects. If one of PyArrow's threads frees such an
+                    # object while Python ends, the process aborts (Arrow's issue 34314).
+                    use_threads=encoding == "utf8" and not skips_blanks,
+                    encoding=encoding,
                     skip_rows=self._header - 1,
                     autogenerate_column_names=True,
                     skip_rows_after_names=1,
                     block_size=block,
                 ),
                 pyarrow.csv.ParseOptions(
-                    delimiter=self._separator, newlines_in_values=self.encoding.has_quotes, invalid_row_handler=invalid
+                    delimiter=self._separator,
+                    newlines_in_values=self.encoding.has_quotes,
+                    invalid_row_handler=invalid if skips_blanks else None,
                 ),
                 pyarrow.csv.ConvertOptions(
                     include_columns=[f"f{place}" for place in types],
@@ -90,9 +98,11 @@ class Separated:
                 ),
             )
         except pa.ArrowInvalid as error:
-            if "straddl" not in str(error) or block > LONGEST:
-                raise
-            return self._read(types, 32 * block)  # a row is longer than a block
+            if "straddl" in str(error) and block <= LONGEST:  # a row is longer than a block
+                return self._read(types, 32 * block, skips_blanks=skips_blanks)
+            if "CSV parse error" in str(error) and not skips_blanks:  # perhaps a line has only spaces
+                return self._read(types, block, skips_blanks=True)
+            raise
         return dict(zip(types, found.columns, strict=True))
 
     def read_all(self) -> dict[int, pa.ChunkedArray]:

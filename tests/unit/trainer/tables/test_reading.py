@@ -7,9 +7,11 @@ import sys
 from collections import Counter
 from pathlib import Path
 from types import FrameType
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.csv
 import pyarrow.parquet
 import pytest
 
@@ -278,3 +280,16 @@ def test_a_text_is_no_formula_in_a_spreadsheet(tmp_path: Path) -> None:
     header, *rows = csv.reader((tmp_path / "out.csv").read_text().splitlines())
     assert header == ["'=a", "b"]
     assert rows == [[f"'{text}"] * 2 for text in written[:4]] + [[text] * 2 for text in written[4:]]
+
+
+@pytest.mark.parametrize(("end", "encoding"), [("", "utf-8"), ("  \n", "utf-8"), ("", "utf-16")])
+def test_no_thread_of_pyarrow_keeps_an_object_of_python(tmp_path: Path, end: str, encoding: str) -> None:
+    """Such a thread aborts a command that ends right after it has read a table."""
+    path = tmp_path / "table.csv"
+    path.write_text("a,b\n" + "1,x\n" * 100 + end, encoding=encoding)
+    with mock.patch.object(pyarrow.csv, "read_csv", wraps=pyarrow.csv.read_csv) as read_csv:
+        assert Table(path).rows == 100
+    assert read_csv.called
+    for _, reading, parsing, _ in (call.args for call in read_csv.call_args_list):
+        calls_python = parsing.invalid_row_handler is not None or reading.encoding != "utf8"
+        assert reading.use_threads is not calls_python
