@@ -63,8 +63,11 @@ class Supervisor:
             now = system_clock()
             running = [task.look(now, is_to_end=self._is_to_end) for task in self._tasks]
             if self._is_to_end and not any(running):
-                return
+                break
             self._wait()
+        signal.set_wakeup_fd(-1)  # a later signal would find the socket closed, and print a traceback
+        sender.close()
+        self._signals.close()
 
     def _wait(self) -> None:
         """Wait for a signal, or until it is time to look again."""
