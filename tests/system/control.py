@@ -49,6 +49,12 @@ def build() -> None:
     whole.write_text(wanted)
 
 
+def host_of(guest: Guest, guests: Sequence[Guest]) -> dict[str, object]:
+    """Return what the inventory says of one machine: its address, and its share of the data."""
+    data = {"source": "digits", "shard": guests.index(guest), "shards": len(guests)}
+    return {"ansible_host": guest.address, "p2pfl_node_data": {"digits": data}}
+
+
 class Played(NamedTuple):
     """What came of a playbook."""
 
@@ -68,13 +74,7 @@ class Control:
 
     def __init__(self, guests: Sequence[Guest], folder: Path) -> None:
         self._folder = folder
-        self.hosts: dict[str, dict[str, object]] = {
-            guest.name: {
-                "ansible_host": guest.address,
-                "p2pfl_node_data": {"digits": {"source": "digits", "shard": number, "shards": len(guests)}},
-            }
-            for number, guest in enumerate(guests)
-        }
+        self.hosts = {guest.name: host_of(guest, guests) for guest in guests}
         host_key = (CACHE / "rootfs/etc/ssh/ssh_host_ed25519_key.pub").read_text()
         (folder / "study.toml").write_text(STUDY)
         (folder / "known_hosts").write_text("".join(f"{guest.address} {host_key}" for guest in guests))
@@ -104,9 +104,9 @@ class Control:
         assert code == 0, f"{playbook}: exit {code}\n{played.output}"
         return played
 
-    def refused(self, playbook: str) -> Played:
+    def refused(self, playbook: str, **variables: str) -> Played:
         """Run a playbook that must fail."""
-        code, played = self._run(playbook, {})
+        code, played = self._run(playbook, variables)
         assert code != 0, f"{playbook} did not fail\n{played.output}"
         return played
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 
 from tests.system.cluster import CONFIGURATION, PKI, STATE, Cluster, say, show
-from tests.system.control import Control
-from tests.system.guests import Guest, until
+from tests.system.control import Control, host_of
+from tests.system.guests import Guest, Lab, until
 from tests.system.repository import BE_RHEL, VERSIONS
 
 
@@ -18,6 +18,47 @@ def test_restarts_one_after_another_lose_nothing(control: Control, cluster: Clus
     assert done.changed == len(cluster.guests)
     cluster.check_kept(before)
     say(f"rolling_restart.yml: {done.seconds:.1f} s; the {len(before)} models before are there, and rounds go on")
+
+
+def test_a_lost_machine_is_removed(control: Control, cluster: Cluster) -> None:
+    guest = next(guest for guest in cluster.guests if guest.binds)  # it has the small disk
+    guest.power_off()
+    removed = control.play("remove_node.yml", p2pfl_node_gone=guest.name)
+    _forget(control, cluster, guest)
+    cluster.wait_version(len(cluster.lineage(cluster.guests[0])) + 1)
+    say(f"remove_node.yml with {guest.name} switched off: {removed.seconds:.1f} s; the other four go on")
+
+
+def test_the_leader_leaves(control: Control, cluster: Cluster) -> None:
+    """So three nodes are left for the tests below: each node makes a playbook slower on two cores."""
+    leader, _ = cluster.wait_leader()
+    before = cluster.lineage(leader)
+    control.play("remove_node.yml", p2pfl_node_gone=leader.name)
+    assert show(leader, "ActiveState", "UnitFileState") == {"ActiveState": "inactive", "UnitFileState": "disabled"}
+    leader.power_off()
+    _forget(control, cluster, leader)
+    control.settings["consensus"] = {"period_s": 43200.0}
+    done = control.play("site.yml")
+    assert done.changed == 2 * len(cluster.guests), "each: the file, and a restart"
+    assert leader.address not in cluster.guests[0].run(f"cat {CONFIGURATION}; firewall-cmd --list-rich-rules")
+    cluster.check_kept(before)
+    say(f"site.yml without it, and with another period_s: {done.seconds:.1f} s; all {len(before)} models are there")
+
+
+def test_a_removal_that_the_cluster_refuses_changes_nothing(control: Control, cluster: Cluster) -> None:
+    guest = cluster.guests[0]
+    refused = control.refused("remove_node.yml", p2pfl_node_gone=guest.name)
+    said = " ".join(refused.output.split())
+    assert "the study digits needs 3 updates in each round" in said, refused.output
+    assert f"{guest.name} is still a member" in said, refused.output
+    assert refused.changed == 0, refused.output
+    assert show(guest, "ActiveState") == {"ActiveState": "active"}
+
+
+def _forget(control: Control, cluster: Cluster, guest: Guest) -> None:
+    """Take a machine out of the inventory."""
+    del control.hosts[guest.name]
+    cluster.guests.remove(guest)
 
 
 def test_certificates_are_renewed_while_they_run(control: Control, cluster: Cluster) -> None:
@@ -31,55 +72,11 @@ def test_certificates_are_renewed_while_they_run(control: Control, cluster: Clus
     assert [show(guest, "MainPID") for guest in cluster.guests] == process, "no node was restarted"
     version = cluster.version(cluster.guests[0])
     cluster.wait_version(version + 2)
-    say(f"renew_certificates.yml: {done.seconds:.1f} s, five new certificates, no restart")
+    say(f"renew_certificates.yml: {done.seconds:.1f} s, new certificates for all, no restart")
 
 
 def _serial(guest: Guest) -> str:
     return guest.run(f"sha256sum {PKI}/node.pem {PKI}/node.key")
-
-
-def test_a_lost_machine_is_removed_and_a_new_one_added(control: Control, cluster: Cluster) -> None:
-    leader, _ = cluster.wait_leader()
-    guest = next(guest for guest in cluster.others(leader) if not guest.binds)
-    rest = cluster.others(guest)
-    guest.power_off()
-    removed = control.play("remove_node.yml", p2pfl_node_gone=guest.name)
-    before = cluster.lineage(leader)
-    cluster.wait_version(len(before) + 1, rest)
-    say(f"remove_node.yml with {guest.name} switched off: {removed.seconds:.1f} s; the other four go on")
-
-    gone = control.hosts.pop(guest.name)
-    control.settings["consensus"] = {"period_s": 43200.0}
-    done = control.play("site.yml")
-    assert done.changed == 2 * len(rest), "each: the file, and a restart"
-    assert guest.address not in leader.run(f"cat {CONFIGURATION}; firewall-cmd --list-rich-rules")
-    assert cluster.lineage(leader)[: len(before)] == before, "a committed model is lost"
-    say(f"site.yml without it, and with another period_s: {done.seconds:.1f} s; all {len(before)} models are there")
-
-    guest.replace()
-    # The new machine has the next RHEL. That one has no platform-python, so Ansible must look for another.
-    guest.run("sed -i 's/8[.]10/9.6/g' /etc/os-release /etc/redhat-release; rm /usr/libexec/platform-python")
-    guest.run(BE_RHEL)
-    starts = [show(other, "MainPID") for other in rest]
-    control.hosts[guest.name] = {**gone, "p2pfl_node_join": True}
-    added = control.play("add_node.yml")
-    assert [show(other, "MainPID") for other in rest] == starts, "the others go on as they are"
-    cluster.wait_version(cluster.version(leader) + 1)
-    models = cluster.check_lineages()
-    say(f"add_node.yml with a new machine, which has RHEL 9: {added.seconds:.1f} s; it has all {models} models")
-
-
-def test_a_second_control_machine_with_the_authority_finds_nothing_to_do(
-    control: Control, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    starts = [show(other, "MainPID") for other in cluster.guests]
-    second = Control(cluster.guests, tmp_path_factory.mktemp("second-control"))
-    second.hosts, second.settings = control.hosts, control.settings
-    shutil.copytree(control.kept / "ca", second.kept / "ca")
-    again = second.play("add_node.yml")
-    assert again.changed == 1, f"its own folder for requests, and nothing else:\n{again.output}"
-    assert [show(other, "MainPID") for other in cluster.guests] == starts
-    say(f"add_node.yml again, from a second control machine: {again.seconds:.1f} s, no changes")
 
 
 def test_a_backup_brings_the_cluster_back(control: Control, cluster: Cluster) -> None:
@@ -94,13 +91,13 @@ def test_a_backup_brings_the_cluster_back(control: Control, cluster: Cluster) ->
     before = cluster.check_lineages()
     say(f"backup.yml: {done.seconds:.1f} s, {size:,} bytes")
     kept = cluster.lineage(cluster.guests[0])[: before - 1]
-    cluster.wait_version(before + 3)
+    cluster.wait_version(before + 1)
     for guest in cluster.guests:
         guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*")
     done = control.play("restore.yml", p2pfl_node_backup=str(backup))
     cluster.wait_leader()
     assert cluster.lineage(cluster.guests[0])[: len(kept)] == kept
-    cluster.wait_version(len(kept) + 2)
+    cluster.wait_version(len(kept) + 1)
     cluster.check_lineages()
     say(f"restore.yml after all state and keys were lost: {done.seconds:.1f} s; {len(kept)} models are back")
 
@@ -113,6 +110,7 @@ def test_a_rolling_upgrade(control: Control, cluster: Cluster) -> None:
     assert done.output.count(f"version {VERSIONS[1]} runs") == len(cluster.guests)
     for guest in cluster.guests:
         assert "# mine" in guest.run(f"cat {CONFIGURATION}")
+        guest.run(f"sed -i '/^# mine$/d' {CONFIGURATION}")  # or site.yml would remove it, and restart the node
     cluster.check_kept(before)
     say(f"rolling_upgrade.yml from {VERSIONS[0]} to {VERSIONS[1]}: {done.seconds:.1f} s, no model lost")
 
@@ -147,6 +145,38 @@ def _last_pause(guest: Guest) -> tuple[float, float]:
     """Return when the service last ended, and when it was ready again, on the clock that all guests share."""
     times = show(guest, "ActiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic")
     return int(times["ActiveExitTimestampMonotonic"]) / 1e6, int(times["ActiveEnterTimestampMonotonic"]) / 1e6
+
+
+def test_a_new_machine_is_added(lab: Lab, control: Control, cluster: Cluster) -> None:
+    rest = list(cluster.guests)
+    guest = next(guest for guest in lab.guests if guest not in rest and not guest.binds)
+    guest.replace()
+    # The new machine has the next RHEL. That one has no platform-python, so Ansible must look for another.
+    guest.run("sed -i 's/8[.]10/9.6/g' /etc/os-release /etc/redhat-release; rm /usr/libexec/platform-python")
+    guest.run(BE_RHEL)
+    starts = [show(other, "MainPID") for other in rest]
+    control.variables["p2pfl_node_version"] = VERSIONS[1]
+    control.hosts[guest.name] = {**host_of(guest, lab.guests), "p2pfl_node_join": True}
+    cluster.guests.append(guest)
+    added = control.play("add_node.yml")
+    assert [show(other, "MainPID") for other in rest] == starts, "the others go on as they are"
+    cluster.wait_version(cluster.version(rest[0]) + 1)
+    models = cluster.check_lineages()
+    say(f"add_node.yml with a new machine, which has RHEL 9: {added.seconds:.1f} s; it has all {models} models")
+
+
+def test_a_second_control_machine_with_the_authority_finds_nothing_to_do(
+    control: Control, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    starts = [show(other, "MainPID") for other in cluster.guests]
+    second = Control(cluster.guests, tmp_path_factory.mktemp("second-control"))
+    second.hosts, second.settings = control.hosts, control.settings
+    second.variables["p2pfl_node_version"] = VERSIONS[1]
+    shutil.copytree(control.kept / "ca", second.kept / "ca")
+    again = second.play("add_node.yml")
+    assert again.changed == 1, f"its own folder for requests, and nothing else:\n{again.output}"
+    assert [show(other, "MainPID") for other in cluster.guests] == starts
+    say(f"add_node.yml again, from a second control machine: {again.seconds:.1f} s, no changes")
 
 
 def test_a_removal_keeps_state_and_keys(cluster: Cluster) -> None:

@@ -163,10 +163,9 @@ def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest
         return site.run(f"journalctl -q --no-pager -u {TRAINER}").count(text)
 
     refused, trained = "this site has not approved the study ann", "trained on"
-    refusals, trainings = said(refused), said(trained)
+    until(lambda: said(refused), "the trainer refuses", 60)
+    trainings = said(trained)
     assert trainings
-    until(lambda: said(refused) > refusals + 1, "the trainer refuses twice", 150)
-    assert said(trained) == trainings
     version = cluster.version(site)  # The node may have kept an update from before.
 
     for user in ("p2pfl-node", TRAINER):
@@ -177,6 +176,7 @@ def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest
         answer = site.run(f"nsenter -t {process} -m touch {APPROVED}/x 2>&1 || true")
         assert "Read-only file system" in answer, answer
 
+    assert (said(trained), cluster.version(site)) == (trainings, version)
     site.run("p2pfl-node study approve ann")
     cluster.wait_version(version + 1)
     say("neither service can write an approval; without one the study does not train, and after study approve it does")

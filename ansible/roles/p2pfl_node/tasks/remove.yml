@@ -24,6 +24,20 @@
   changed_when: "'is not a member any more' in p2pfl_node_removed.stdout"
   failed_when: p2pfl_node_removed.rc != 0 and 'is not a member of the cluster' not in p2pfl_node_removed.stderr
 
+- name: Check that the cluster has removed it
+  when:
+    - not ansible_check_mode
+    - p2pfl_node_member_list.stdout_lines | select('match', (p2pfl_node_gone | regex_escape) ~ ' ') | length > 0
+  ansible.builtin.assert:
+    quiet: true
+    that: p2pfl_node_answers | select('search', p2pfl_node_is_out) | length > 0
+    fail_msg: "{{ p2pfl_node_gone }} is still a member, so it keeps running and keeps its certificate; see the answers above"
+  vars:
+    p2pfl_node_is_out: "(?m)(^| ){{ p2pfl_node_gone | regex_escape }} is not a member (any more|of the cluster)"
+    p2pfl_node_asked: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='p2pfl_node_removed', default={}) }}"
+    p2pfl_node_answers: >-
+      {{ p2pfl_node_asked | map(attribute='stdout', default='') + p2pfl_node_asked | map(attribute='stderr', default='') }}
+
 - name: Stop it
   when: inventory_hostname == p2pfl_node_gone
   ansible.builtin.systemd_service:
