@@ -52,7 +52,7 @@ test: lint $(UPSTREAM)/raftos
 	$(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES)
 
 test-stories: $(READY)
-	$(BIN)/pytest -n 2 --dist worksteal -m "not alone" $(STORIES)
+	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
 	$(BIN)/pytest -m alone $(STORIES)
 
 # Each of these commands also runs alone, and each has --help.
@@ -67,7 +67,7 @@ nightly: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.mutations
-	P2PFL_ACCOUNTS=1 $(BIN)/pytest $(STORIES)/test_upgrade.py
+	$(BIN)/pytest -m nightly $(STORIES)
 	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
 
 # Root, and the packages of tests/system/packages.txt; keeps what it builds in .system/.

@@ -64,7 +64,9 @@ async def test_a_leader_cut_off_in_one_direction(tmp_path: Path, way: str) -> No
 async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, exchange: ExchangeName) -> None:
     """It wins its trial while the leader is silent. The leader is back before the vote, and leads an earlier term."""
     slow = Consensus(heartbeat_interval_s=0.5, election_timeout_s=20.0)  # the second node would stand a second later
-    async with running(tmp_path, nodes=3, privacy=Privacy(exchange), consensus=slow, rounds=Rounds(interval_s=2.0)) as cluster:
+    async with running(
+        tmp_path, nodes=3, privacy=Privacy(exchange), consensus=slow, rounds=Rounds(interval_s=2.0)
+    ) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         term, others = cluster[leader]._core.term, sorted(cluster.configs.keys() - {leader})

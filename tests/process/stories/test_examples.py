@@ -60,7 +60,12 @@ def said(folder: Path) -> str:
 
 @pytest.mark.parametrize(
     ("name", "privacy"),
-    [("plain_pytorch", None), ("plain_pytorch", PAPERS), ("scikit_learn", None), ("lora", None)],
+    [
+        ("plain_pytorch", None),
+        pytest.param("plain_pytorch", PAPERS, marks=pytest.mark.nightly),
+        ("scikit_learn", None),
+        ("lora", None),
+    ],
     ids=["plain_pytorch", "plain_pytorch-sealed", "scikit_learn", "lora"],
 )
 def test_an_example_takes_part_in_a_study(tmp_path: Path, name: str, privacy: Privacy | None) -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from appliance.words.settings import Privacy, Rounds
 from tests.virtual.cluster import TOY, running
@@ -11,6 +12,7 @@ from tests.virtual.loop import on_virtual_time
 SITES = 40
 
 
+@pytest.mark.nightly
 @on_virtual_time
 async def test_forty_sites_train_together_and_nobody_reads_their_updates(tmp_path: Path) -> None:
     task = msgspec.structs.replace(TOY, options={"more": 10_000})  # so that none is too small beside the others

@@ -22,7 +22,7 @@ ROUNDS = Rounds(interval_s=0.0, deadline_s=20.0, quorum=3)
 STATE = "/var/lib/p2pfl-node"
 
 
-@pytest.mark.parametrize("exchange", ["sealed", "sum"])
+@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
 def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))
     left = [cluster[name] for name in LEFT]

@@ -108,7 +108,7 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
     assert len(terms) == STUDIES, "each had a leader of its own"
 
 
-@pytest.mark.parametrize("exchange", ["sealed", "sum"])
+@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
 def test_a_site_trains_only_what_its_operator_has_approved(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(3, exchange=exchange))
     careful = cluster["node2"]

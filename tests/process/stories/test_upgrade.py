@@ -44,7 +44,6 @@ classes = ["no", "yes"]
 numbers = ["income", "debt"]
 hidden = [4]
 """
-SLOW = pytest.mark.skipif("P2PFL_ACCOUNTS" not in os.environ, reason="minutes of arithmetic: make nightly has it")
 
 
 class Node:
@@ -270,7 +269,7 @@ def _settle(node: Node, chance: random.Random, limit: str) -> None:
     )
 
 
-@pytest.fixture(params=[None, pytest.param(8.0, marks=SLOW)], ids=["plain", "epsilon"])
+@pytest.fixture(params=[None, pytest.param(8.0, marks=pytest.mark.nightly)], ids=["plain", "epsilon"])
 def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Story]:
     found = Story(tmp_path, request.param)
     try:
