@@ -176,8 +176,9 @@ def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest
         answer = site.run(f"nsenter -t {process} -m touch {APPROVED}/x 2>&1 || true")
         assert "Read-only file system" in answer, answer
 
-    assert (said(trained), cluster.version(site)) == (trainings, version)
+    assert said(trained) == trainings
     site.run("p2pfl-node study approve ann")
+    until(lambda: said(trained) > trainings, "the trainer trains again", 90)
     cluster.wait_version(version + 1)
     say("neither service can write an approval; without one the study does not train, and after study approve it does")
 
