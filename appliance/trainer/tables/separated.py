@@ -78,7 +78,7 @@ class Separated:
                 self._path,
                 pyarrow.csv.ReadOptions(
                     # Both the handler and a decoder are Python's objects. If one of PyArrow's threads frees such an
-                    # object while Python ends, the process aborts (Arrow's issue 34314).
+                    # object while Python ends, the process aborts.
                     use_threads=encoding == "utf8" and not skips_blanks,
                     encoding=encoding,
                     skip_rows=self._header - 1,
