@@ -50,7 +50,7 @@ def test_a_removal_that_the_cluster_refuses_changes_nothing(control: Control, cl
     refused = control.refused("remove_node.yml", p2pfl_node_gone=guest.name)
     said = " ".join(refused.output.split())
     assert "the study digits needs 3 updates in each round" in said, refused.output
-    assert f"{guest.name} is still a member" in said, refused.output
+    assert f"No node has confirmed the removal of {guest.name}" in said, refused.output
     assert refused.changed == 0, refused.output
     assert show(guest, "ActiveState") == {"ActiveState": "active"}
 
@@ -91,13 +91,13 @@ def test_a_backup_brings_the_cluster_back(control: Control, cluster: Cluster) ->
     before = cluster.check_lineages()
     say(f"backup.yml: {done.seconds:.1f} s, {size:,} bytes")
     kept = cluster.lineage(cluster.guests[0])[: before - 1]
-    cluster.wait_version(before + 1)
+    cluster.wait_version(before + 3)
     for guest in cluster.guests:
         guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*")
     done = control.play("restore.yml", p2pfl_node_backup=str(backup))
     cluster.wait_leader()
     assert cluster.lineage(cluster.guests[0])[: len(kept)] == kept
-    cluster.wait_version(len(kept) + 1)
+    cluster.wait_version(len(kept) + 2)
     cluster.check_lineages()
     say(f"restore.yml after all state and keys were lost: {done.seconds:.1f} s; {len(kept)} models are back")
 

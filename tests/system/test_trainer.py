@@ -166,6 +166,9 @@ def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest
     until(lambda: said(refused), "the trainer refuses", 60)
     trainings = said(trained)
     assert trainings
+    refusals = said(refused)
+    site.run(f"systemctl restart {TRAINER}")  # one trainer logs the same refusal only once a minute
+    until(lambda: said(refused) > refusals, "the trainer refuses twice", 150)
     version = cluster.version(site)  # The node may have kept an update from before.
 
     for user in ("p2pfl-node", TRAINER):

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from appliance.consensus.driver import ConsensusDriver
 from appliance.raft.core import Raft
 from appliance.raft.messages import RaftMessage, RequestVote
 from appliance.words.ids import Monotonic, NodeName
@@ -80,7 +81,9 @@ async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, 
 
         with mock.patch.object(Raft, "step", step_or_lose):
             for name in others:
-                cluster[name]._shells.consensus._on_parted(leader)  # type: ignore[attr-defined]
+                driver = cluster[name]._shells.consensus
+                assert isinstance(driver, ConsensusDriver)
+                driver._on_parted(leader)
             await cluster.until(lambda: stood)
             await cluster.run(2.0)
         await cluster.advances(2, within_s=30.0)

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from appliance.words.settings import Privacy
 from tests.process.cluster import plan
 from tests.process.conftest import MakeCluster
-from tests.process.waiting import until
 
 
 @pytest.mark.parametrize(
@@ -18,11 +17,11 @@ def test_the_leader_is_killed_and_the_others_go_on(make_cluster: MakeCluster, no
     cluster.start()
     leader = cluster.wait_leader()
     cluster.wait_version(3)
-    until(lambda: leader.lineage()[-1].updates == nodes, "a round of all sites", within_s=60)
     leader.kill()
     cluster.wait_version(cluster.newest_version() + 2, cluster.running)
     lineage = cluster.running[0].lineage()
     cluster.check_rounds(lineage)
+    assert lineage[1].updates == nodes
     assert lineage[-1].updates == nodes - 1
     assert lineage[-2].metrics is not None
     for node in cluster.running:

@@ -19,6 +19,6 @@ async def test_whoever_connects_while_a_listener_closes_is_hung_up_on(tmp_path: 
             async with served(listener, []):
                 client.connect(str(path))
                 for _ in range(turns):
-                    await asyncio.sleep(0)
+                    await asyncio.sleep(0)  # one turn of the loop: asyncio accepts a connection in several
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.to_thread(client.recv, 1) == b""

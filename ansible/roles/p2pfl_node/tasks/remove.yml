@@ -31,7 +31,9 @@
   ansible.builtin.assert:
     quiet: true
     that: p2pfl_node_answers | select('search', p2pfl_node_is_out) | length > 0
-    fail_msg: "{{ p2pfl_node_gone }} is still a member, so it keeps running and keeps its certificate; see the answers above"
+    fail_msg: >-
+      No node has confirmed the removal of {{ p2pfl_node_gone }}, so it was not stopped and keeps its certificate;
+      see the answers above
   vars:
     p2pfl_node_is_out: "(?m)(^| ){{ p2pfl_node_gone | regex_escape }} is not a member (any more|of the cluster)"
     p2pfl_node_asked: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='p2pfl_node_removed', default={}) }}"
