@@ -137,7 +137,6 @@ async def test_a_member_that_floods_is_refused_for_a_while(
         attack = asyncio.create_task(flood())
         await wire.ended()
         await attack
-        await until(lambda: said(caplog, "floods this node") > 0)  # the peer may see the end before it is logged
         assert said(caplog, "floods this node") == 1
         again = await lane_of(town, wires)
         await again.ended()
