@@ -9,7 +9,7 @@ import msgspec
 from appliance.cli.options import config_option
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.operator.views import Status
+from appliance.operator.views import MembersView, Status
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
 from appliance.words.quorum import quorum
@@ -19,6 +19,8 @@ from appliance.words.sites import listed
 
 CAUGHT_UP_WITHIN_S = 60.0
 REMOVED_WITHIN_S = 15.0
+WAIT_S = 600.0
+"""The default limit of ``remove --wait``: people at other sites may still have to type the command."""
 POLL_S = 0.2
 PORT = click.IntRange(1, 65535)
 
@@ -91,34 +93,64 @@ def _missing(status: Status, node: NodeName) -> str:
 @config_option
 @click.argument("node")
 @click.option("--take-back", is_flag=True, help="This site has asked for it, and wants NODE to stay now.")
-def remove(file: Path, node: NodeName, take_back: bool) -> None:
+@click.option("--wait", is_flag=True, help="Also wait for the other sites to ask. Exit with 0 only when NODE is gone.")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help=f"How long --wait waits.  [default: {WAIT_S:.0f}]",
+)
+def remove(file: Path, node: NodeName, take_back: bool, wait: bool, timeout: float | None) -> None:
     """Let NODE leave, and wait until that is committed. It may be the leader itself.
 
-    If members may lie, no site can remove another one alone: then this says how many more must ask.
+    If members may lie, no site can remove another one alone: then this says how many more must ask, and exits with 0
+    while NODE is still a member. Use --wait before you stop NODE or empty its state folder.
     """
+    if wait and take_back:
+        raise click.UsageError("--wait and --take-back exclude each other")
+    if timeout is not None and not wait:
+        raise click.UsageError("--timeout needs --wait")
     api = NodeApi(load(file).state)
     api.ask(RemoveMember(node, wanted=not take_back))
     if take_back:
         click.echo(f"this site does not want {node} to leave")
         return
     members = api.members()
-    asked = sorted(members.voters.keys() & set(members.removals.get(node, [])))
-    missing = members.askers_needed - len(asked)
-    if node in members.voters and node not in asked and missing > 0:
+    asked, missing = _removal_requests(members, node)
+    if missing:
         click.echo(
             f"{listed(asked)} {'wants' if len(asked) == 1 else 'want'} {node} to leave; {missing} more must ask: type "
             "the same command on another node"
         )
-        return
-    end = time.monotonic() + REMOVED_WITHIN_S
-    while time.monotonic() < end:
-        members = api.members()
-        if node not in {**members.voters, **members.learners}:
-            click.echo(f"{node} is not a member any more; stop it")
+        if not wait:
             return
+    default_s = WAIT_S if wait else REMOVED_WITHIN_S
+    limit_s = default_s if timeout is None else timeout
+    end = time.monotonic() + limit_s
+    while node in members.voters or node in members.learners:
+        if time.monotonic() >= end:
+            raise OperatorError(f"{node} is not removed after {limit_s:.0f} s: {_why_not_removed(members, node)}")
         time.sleep(POLL_S)
-    raise OperatorError(
-        f"{node} is not removed after {REMOVED_WITHIN_S:.0f} s: too few members have agreed; see p2pfl-node status"
+        members = api.members()
+    click.echo(f"{node} is not a member any more; stop it")
+
+
+def _removal_requests(members: MembersView, node: NodeName) -> tuple[list[NodeName], int]:
+    """Return the voters that have requested a node's removal, and how many more must."""
+    asked = sorted(members.voters.keys() & set(members.removals.get(node, [])))
+    if node not in members.voters or node in asked:
+        return asked, 0
+    return asked, max(0, members.askers_needed - len(asked))
+
+
+def _why_not_removed(members: MembersView, node: NodeName) -> str:
+    asked, missing = _removal_requests(members, node)
+    if not missing:
+        return "too few members have agreed; see p2pfl-node status"
+    others = sorted(members.voters.keys() - {node, *asked})
+    return (
+        f"it is still a member, so keep it and its state folder. {missing} more of {listed(others)} must ask, or "
+        f"{node} itself: p2pfl-node member remove {node} --wait"
     )
 
 

@@ -23,7 +23,7 @@ from appliance.http.listening import served as served_routes
 from appliance.http.listening import unix_listener
 from appliance.operator.advice import advised
 from appliance.operator.durations import duration
-from appliance.operator.views import Status, WaitingView
+from appliance.operator.views import MembersView, Status, WaitingView
 from appliance.words.requests import RemoveMember, Request
 from appliance.words.settings import Member
 from tests.browser.scenes import SCENES
@@ -336,6 +336,42 @@ async def test_a_removal_that_is_not_committed_is_no_removal(node: Path, monkeyp
     async with served(fake, node / "state"):
         result = await _ask(node, "member", "remove", "node1")
     assert _sentence(result).startswith("node1 is not removed after 0 s: too few members have agreed;")
+
+
+def _one_request_short(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
+    """Return a node of four, of which only node0 has requested the removal of node3."""
+    fake = FakeNode()
+    voters = {f"node{number}": Member(f"10.0.0.{number + 1}", 7000, 7001) for number in range(4)}
+    fake.membership = MembersView(voters, {}, {"node3": ["node0"]}, askers_needed=2)
+    monkeypatch.setattr(fake, "ask", _agree)
+    return fake
+
+
+async def test_remove_with_wait_fails_while_a_request_is_missing(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with served(_one_request_short(monkeypatch), node / "state"):
+        plain = await _ask(node, "member", "remove", "node3")
+        waited = await _ask(node, "member", "remove", "node3", "--wait", "--timeout", "0.3")
+    assert (plain.exit_code, waited.exit_code) == (0, 1)
+    assert plain.stdout == waited.stdout
+    assert "node0 wants node3 to leave; 1 more must ask" in plain.stdout
+    assert "1 more of node1 and node2 must ask, or node3 itself" in waited.stderr
+
+
+async def test_remove_with_wait_succeeds_once_the_node_is_gone(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = _one_request_short(monkeypatch)
+    before = fake.membership
+    after = MembersView({name: place for name, place in before.voters.items() if name != "node3"}, {})
+    views = [before, before, after]
+    monkeypatch.setattr(fake, "members", lambda: views.pop(0))
+    async with served(fake, node / "state"):
+        result = await _ask(node, "member", "remove", "node3", "--wait")
+    assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, "node3 is not a member any more; stop it")
+    assert not views
+
+
+@pytest.mark.parametrize("options", [["--wait", "--take-back"], ["--timeout", "5"]])
+def test_remove_refuses_options_that_would_have_no_effect(node: Path, options: list[str]) -> None:
+    assert _call("member", "remove", "node1", *options, "--config", node / "node.toml").exit_code == 2
 
 
 @pytest.mark.parametrize("body", ["<html>", "{}", '{"node": "node0"}', "\xff"])
