@@ -13,10 +13,12 @@ from appliance.words.ids import NodeName, StudyName
 
 HERE = Path(__file__).parent
 RELEASES = tuple(sorted(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")))
+UNSIGNED = {"b76272b"}
+"""Releases that did not sign log entries, and so wrote no evidence."""
 NODES: tuple[NodeName, ...] = ("node0", "node1", "node2")
 PORT = 25_000
 """The first one of the stored nodes."""
-PORTS = 30
+PORTS = 40
 
 
 def unpack(release: str, folder: Path) -> None:

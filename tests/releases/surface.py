@@ -28,7 +28,14 @@ ROOT = Path(__file__).parents[2]
 GIVEN = {
     "node.toml": "appliance.config.config:Config",
     "study file": "appliance.words.studies:Study",
+    "options of tabular": "appliance.trainer.tables.options:Options",
     "POST /v1/requests": "appliance.words.requests:Request",
+    "query of GET /v1/work": "appliance.site.server:_Wanted",
+    "POST /v1/work/*/progress": "appliance.site.server:_Progress",
+    "query of PUT /v1/work/*/update": "appliance.site.server:_Result",
+    "POST /v1/work/*/judged": "appliance.site.assignment:Quality",
+    "query of POST /v1/work/*/failure": "appliance.site.server:_Failure",
+    "PUT /v1/studies/*/gain": "appliance.words.models:Gain",
 }
 """What users write."""
 ANSWERS = {
@@ -37,11 +44,20 @@ ANSWERS = {
     "GET /v1/lineage []": "appliance.operator.views:LineageEntry",
     "GET /v1/members": "appliance.operator.views:MembersView",
     "GET /v1/elections []": "appliance.node.elections:Election",
+    "GET /v1/history []": "appliance.operator.views:EventView",
     "POST /v1/reload": "appliance.operator.views:ReloadedView",
     "GET /v1/work": "appliance.site.assignment:Order",
+    "GET /v1/spare-time": "appliance.site.assignment:SpareTime",
+    "POST /v1/work/*/progress": "appliance.site.server:Answer",
 }
+ROWS = {
+    "Node.models": ("appliance.steering.rows:model_row", "GET /v1/lineage []"),
+    "Node.studies": ("appliance.steering.rows:study_row", "GET /v1/studies []"),
+}
+"""The function that makes each kind of row, and the answer that it takes."""
 FORMATS = {
     "mesh": "appliance.words.messages:MeshMessage",
+    "mesh: hello": "appliance.mesh.frames:Hello",
     "leader's statement": "appliance.words.messages:LeaderStatement",
     "envelope to the leader": "appliance.words.messages:ToLeader",
     "envelope to a participant": "appliance.words.messages:ToParticipant",
@@ -51,13 +67,19 @@ FORMATS = {
     "consensus/snapshot": "appliance.raft.snapshot:Snapshot",
     "consensus/snapshot: state": "appliance.rounds.studies:_Snapshot",
     "entry: change": "appliance.words.requests:Committed",
+    "entry: signed request": "appliance.words.requests:Demanded",
+    "entry: signed request: content": "appliance.words.requests:Demand",
     "entry: part": "appliance.words.requests:Part",
     "entry: model": "appliance.words.models:GlobalModel",
     "entry: locked sum": "appliance.words.models:LockedSum",
     "entry: members": "appliance.raft.membership:Membership",
+    "evidence": "appliance.evidence.store:_Kept",
+    "judgements": "appliance.storage.judgements:Judgement",
+    "locks": "appliance.exchange.sum.keeping:_Kept",
     "update": "appliance.storage.models:_Record",
     "residual": "appliance.storage.models:Residual",
     "trainer/checkpoint": "appliance.trainer.checkpoints:CheckpointHeader",
+    "trainer/own": "appliance.trainer.own.folder:OwnRecord",
     "trainer/privacy": "appliance.trainer.privacy.ledger:LedgerEntry",
 }
 """What other nodes of this release say, and what lies in its folders."""
@@ -81,6 +103,7 @@ def surface() -> dict[str, Any]:
         "commands": commands(_found("appliance.cli.main:main")),
         "given": {name: fields(_found(place)) for name, place in GIVEN.items()},
         "answers": {name: fields(_found(place)) for name, place in ANSWERS.items()},
+        "rows": rows(),
         "routes": routes(),
         "metrics": metrics(),
         "python": dict(python()),
@@ -182,6 +205,12 @@ def _note_fields(info: kinds.StructType, path: str, told: dict[str, Any], seen: 
             entry["required"] = True
         elif field.default is not msgspec.NODEFAULT and not isinstance(field.default, msgspec.Struct):  # has its own
             entry["default"] = msgspec.to_builtins(field.default, enc_hook=str)
+
+
+def rows() -> dict[str, list[str]]:
+    """Return the keys of the rows that ``Node`` returns, without the metrics that a task names itself."""
+    made = {name: _found(row)(_sample(kinds.type_info(_found(ANSWERS[view])))) for name, (row, view) in ROWS.items()}
+    return {name: sorted(key for key in row if not key.startswith("own.")) for name, row in made.items()}
 
 
 # --- routes and metrics -----------------------------------------------------------------------------------------------
@@ -314,6 +343,7 @@ def files() -> dict[str, list[str]]:
         "environment": lines(r"\b(P2PFL_[A-Z]+)\b", "appliance/**/*.py", "packaging/rpm/p2pfl-trainer"),
         "built-in tasks": sorted(_found("appliance.trainer.code:BUILT_IN")),
         "entry points": [_found("appliance.trainer.code:GROUP")],
+        "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
         "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/operator/*.py"),
     }
 

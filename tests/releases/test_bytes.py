@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from appliance.config.config import load
+from appliance.evidence import store
 from appliance.exchange.sum import keeping
 from appliance.raft import messages as consensus
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
@@ -23,12 +24,11 @@ from appliance.words.entries import read_entry
 from appliance.words.ids import Digest, StudyName
 from appliance.words.models import GlobalModel
 from appliance.words.parts import encode_parts
-from appliance.words.requests import Committed
+from appliance.words.requests import Committed, Demanded
 from appliance.words.studies import Study
-from tests.releases.stored import RELEASES, unpack
+from tests.releases.stored import RELEASES, UNSIGNED, unpack
 
 DIGEST_BYTES = 32
-NODES = ("node0", "node1", "node2")
 
 LONGER = {"b76272b"}
 """Their nodes can't read what later ones commit. So records of consensus, and what is in them, may get new places."""
@@ -50,7 +50,7 @@ def stored(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def states(stored: Path) -> list[Path]:
-    return [stored / cluster / node / "state" for cluster in ("clean", "killed") for node in NODES]
+    return sorted(file.with_name("state") for file in stored.glob("*/*/node.toml"))
 
 
 def payloads(file: Path) -> Iterator[bytes]:
@@ -103,7 +103,7 @@ def test_entries(stored: Path, release: str) -> None:
                 found = read_entry(entry.data)
                 assert is_again(entry.data, msgspec.msgpack.encode(found), release)
                 kinds.add(type(found))
-    assert {GlobalModel, Committed} <= kinds
+    assert {GlobalModel, Committed if release in UNSIGNED else Demanded} <= kinds
 
 
 def checked(file: Path, magic: bytes) -> memoryview:
@@ -126,6 +126,14 @@ def test_what_a_node_keeps(stored: Path, release: str) -> None:
             assert msgspec.msgpack.encode(models._record_decoder.decode(content)) == content
             updates += 1
     assert updates, "nothing tried"
+
+
+def test_evidence_store(stored: Path, release: str) -> None:
+    files = [file for state in states(stored) for file in state.glob("evidence")]
+    assert files or release in UNSIGNED
+    for file in files:
+        for payload in payloads(file):
+            assert store._encoder.encode(store._decoder.decode(payload)) == payload
 
 
 def test_what_a_trainer_keeps(stored: Path) -> None:

@@ -16,7 +16,16 @@ ALONE = {"b76272b"}
 ASKED = (("given", "study file"), ("given", "POST /v1/requests"))
 TOLD = tuple(
     ("formats", name)
-    for name in ("mesh", "leader's statement", "entry: change", "entry: part", "entry: model", "entry: locked sum")
+    for name in (
+        "mesh",
+        "leader's statement",
+        "entry: change",
+        "entry: signed request",
+        "entry: signed request: content",
+        "entry: part",
+        "entry: model",
+        "entry: locked sum",
+    )
 )
 
 

@@ -16,13 +16,15 @@ from tests.releases.surface import PYTHON, ROOT, surface
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 SAID = {"answers"}
 """What users read. All else they write, or earlier nodes did."""
-PARTED = (
-    "formats / mesh / <DatagramKey",  # they agree on keys for datagrams, which nobody sends any more
-    "formats / consensus datagram /",  # they believe each other; later ones sign
-    "formats / leader's statement / <Roster>",  # their rounds are over before the versions hear each other
-    "formats / consensus/log / <entry>.0:entry.4:request",  # they had a place for it, and wrote nothing there
-)
-"""What nodes of b76272b say only to each other, or never."""
+PARTED = {
+    "b76272b": (
+        "formats / mesh / <DatagramKey",  # they agree on keys for datagrams, which nobody sends any more
+        "formats / consensus datagram /",  # they believe each other; later ones sign
+        "formats / leader's statement / <Roster>",  # their rounds are over before the versions hear each other
+        "formats / consensus/log / <entry>.0:entry.4:request",  # they had a place for it, and wrote nothing there
+    )
+}
+"""Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
 LOWEST, HIGHEST = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 
 Surface = dict[str, Any]
@@ -109,7 +111,8 @@ def today() -> Surface:
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
 def test_nothing_has_gone(release: Path, today: Surface) -> None:
-    missing = [line for line in gone(json.loads(release.read_text()), today) if not line.startswith(PARTED)]
+    exempt = PARTED.get(release.stem, ())
+    missing = [line for line in gone(json.loads(release.read_text()), today) if not line.startswith(exempt)]
     assert not missing, "\n".join([f"{release.stem} had what users miss today:", *missing])
 
 
@@ -120,7 +123,10 @@ def test_nothing_has_gone(release: Path, today: Surface) -> None:
         ("commands", "p2pfl-node init", "--host"),
         ("given", "node.toml", "cluster.members.*.mesh_port"),
         ("given", "POST /v1/requests", "<Steer>.study"),
+        ("given", "options of tabular", "hidden"),
+        ("given", "query of PUT /v1/work/*/update", "samples"),
         ("answers", "GET /v1/status", "leader"),
+        ("rows", "Node.models"),
         ("metrics", "p2pfl_leader"),
         ("python", "p2pfl_node.Site.work"),
         ("formats", "mesh", "<Signed>.payload"),

@@ -5,6 +5,8 @@
 
 import json
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from appliance.evidence import check
 from tests.ports import free_ports
 from tests.process.waiting import until
 from tests.releases.stored import PORTS, RELEASES, Cluster, unpack
@@ -58,24 +61,52 @@ def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -
         again = cluster.folder / f"again-{kept.name}"
         cluster.call("model", "export", version, "--study", study_name, "--out", again)
         assert again.read_bytes() == kept.read_bytes()
-    table = cluster.folder / "again.csv"
-    cluster.call("model", "predict", "2", cluster.folder / "node1/loans.csv", "--study", "loans", "--out", table)
-    assert table.read_text() == (exported / "loans-2.csv").read_text()
+    is_signed = (exported / "check.py").exists()
+    for kept in exported.glob("*.csv"):
+        study_name, version = kept.name.partition(".")[0].rsplit("-", 1)
+        again = cluster.folder / f"again-{kept.name}"
+        # 0.1 had no personalized models, and so no such option.
+        common = ["--common"] if is_signed and ".own" not in kept.suffixes else []
+        table = cluster.folder / "node1/loans.csv"
+        cluster.call("model", "predict", version, table, "--study", study_name, "--out", again, *common)
+        assert again.read_text() == kept.read_text()
 
     lists = re.findall(
         rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
     )
-    assert any(len(x509.load_pem_x509_crl(each)) for each in lists), "node3 stays revoked"
+    assert any(len(x509.load_pem_x509_crl(each)) for each in lists), "the revoked certificate stays revoked"
 
     trained = len(cluster.lineage("loans-on"))
     until(lambda: len(cluster.lineage("loans-on")) >= trained + 2, "loans-on trains on", within_s=240, every_s=1)
-    assert {each["updates"] for each in cluster.lineage("loans-on")[trained:]} == {3}, "from all three sites"
+    sites = len(list(cluster.folder.glob("*/node.toml")))
+    assert {each["updates"] for each in cluster.lineage("loans-on")[trained:]} == {sites}, "from all sites"
+    if is_signed:
+        check_evidence_with_both_scripts(cluster)
+    else:
+        check_unsigned_versions_are_reported(cluster, trained)
+    assert not list(cluster.folder.rglob("*.unreadable*")), "all that was kept could be read"
+
+
+def check_evidence_with_both_scripts(cluster: Cluster) -> None:
+    """The auditor's script of each release accepts the evidence that the other one writes."""
+    stored = list(cluster.folder.glob("exported/*-evidence.json"))
+    assert stored
+    for kept in stored:
+        again = cluster.folder / f"again-{kept.name}"
+        cluster.call("evidence", kept.name.removesuffix("-evidence.json"), "--out", again)
+        for script, file in ((Path(check.__file__), kept), (kept.with_name("check.py"), again)):
+            command = [sys.executable, str(script), str(file), str(cluster.folder / "ca/ca.pem")]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            assert done.returncode == 0, done.stdout + done.stderr
+            assert "UNSIGNED" not in done.stdout
+
+
+def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
     evidence = cluster.call("evidence", "loans-on", "--out", cluster.folder / "evidence.json")
     unsigned = re.search(r"anybody can have changed it: (\d+) versions, the word of 3 sites", evidence)
     assert unsigned is not None
     assert 0 < int(unsigned[1]) <= trained
     assert re.search(r"versions 0 to \d+, the last of", evidence)
-    assert not list(cluster.folder.rglob("*.unreadable*")), "all that was kept could be read"
 
 
 def who_approved(view: dict[str, Any]) -> list[str]:
