@@ -1,3 +1,3 @@
 """p2pfl-node: federated learning with no server to lose."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
