@@ -1,8 +1,11 @@
 """Opens TLS connections to peers. The handshake says for what (ALPN, RFC 7301); the default is HTTP."""
 
 import asyncio
+import inspect
 import socket
 import ssl
+import sys
+from asyncio.sslproto import SSLProtocol
 from typing import Protocol
 
 from appliance.mesh.pki.identity import LANE, PASS, POST, NodeIdentity
@@ -10,6 +13,12 @@ from appliance.words.ids import NodeName
 from appliance.words.settings import Member
 
 DIAL_WITHIN_S = 3.0
+
+_FORCE_CLOSE_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
+"""Before Python 3.11.8 and 3.12.2, asyncio fails to abort TLS inside TLS (cpython gh-113214).
+
+The signature decides, because distributions backport fixes, and the workaround recurses on a fixed asyncio.
+"""
 
 
 class Dialler(Protocol):
@@ -59,8 +68,8 @@ class TlsDialler:
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Shake hands inside another TLS connection."""
-        # Before Python 3.11.8 and 3.12.2, asyncio fails to end the outer connection (cpython gh-113214).
-        outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]
+        if _FORCE_CLOSE_IS_BROKEN:
+            outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]
         tls = self._serving if peer is None else self._calling[kind]
         async with asyncio.timeout(DIAL_WITHIN_S):
             inner = await asyncio.get_running_loop().start_tls(

@@ -47,6 +47,16 @@ async def test_a_closed_site_is_asked_to_dial(town: Town) -> None:
         assert not open_one.unreachable
 
 
+async def test_a_relayed_connection_can_be_aborted(town: Town) -> None:
+    """asyncio aborts TLS inside TLS in one way before Python 3.11.8 and 3.12.2, and in another since."""
+    async with meshes(town, "node1", "node2") as found:
+        await until(lambda: lanes(found["node1"], "node2") == lanes(found["node2"], "node1") == 2)
+        ours, theirs = found["node1"].lanes._pairs["node2"].lanes, found["node2"].lanes._pairs["node1"].lanes
+        seen_by_peer = theirs[0]
+        ours[0].end()
+        await until(lambda: seen_by_peer not in found["node2"].lanes._pairs["node1"].lanes)
+
+
 async def test_two_closed_sites_meet_through_a_third_member(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     """TLS goes inside TLS, which Python 3.11.7 can't end by itself (cpython gh-113214)."""
     passed_on = bytearray()
