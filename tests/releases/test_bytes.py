@@ -113,18 +113,21 @@ def checked(file: Path, magic: bytes) -> memoryview:
 
 
 def test_what_a_node_keeps(stored: Path, release: str) -> None:
-    updates = 0
+    residuals = updates = 0
     for state in states(stored):
         content = checked(state / "judgements", judgements.Judgements._MAGIC)
         assert msgspec.msgpack.encode(judgements._decoder.decode(content)) == content
         content = checked(state / "locks/locks", keeping.LockStore._MAGIC)
         assert is_again(content, msgspec.msgpack.encode(keeping._decoder.decode(content)), release)
-        content = checked(state / "update/residual", models.ResidualStore._MAGIC)
-        assert b"".join(encode_parts(models._residual_decoder.decode(content))) == content
+        if (state / "update/residual").exists():
+            content = checked(state / "update/residual", models.ResidualStore._MAGIC)
+            assert b"".join(encode_parts(models._residual_decoder.decode(content))) == content
+            residuals += 1
         if (state / "update/update").exists():
             content = checked(state / "update/update", models.UpdateStore._MAGIC)
             assert msgspec.msgpack.encode(models._record_decoder.decode(content)) == content
             updates += 1
+    assert residuals, "nothing tried"
     assert updates, "nothing tried"
 
 
