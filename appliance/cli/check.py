@@ -17,6 +17,7 @@ from appliance.config.study_file import load_study, load_with_notice, read_initi
 from appliance.config.toml import read
 from appliance.node.preflight import examine
 from appliance.site.client import INSTALLED
+from appliance.trainer.libraries import import_problem
 from appliance.words.errors import ApplianceError, OperatorError
 from appliance.words.studies import Study
 
@@ -120,6 +121,8 @@ def _try_to_train(config: Config, study: Study, initial: bytes | None) -> str:
             )
         except ApplianceError:
             raise
+        except ImportError as error:
+            raise OperatorError(import_problem(error)) from None
         except (Exception, SystemExit) as error:  # a plug-in may raise anything
             what = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_place(error, code)}"
             raise OperatorError(f"the task {study.task.name} fails with this site's data: {what}") from None

@@ -30,7 +30,7 @@ _COMMANDS = {
     "pki": "pki",
 }
 """The module of each command, in the order of the help text."""
-_ONLY_TRAINER = {"torch", "pyarrow"}
+_ONLY_TRAINER = {"torch", "pyarrow", "dp_accounting", "scipy"}
 """Modules that the package p2pfl-node-core lacks. Most commands don't need them."""
 
 

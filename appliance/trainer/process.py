@@ -14,6 +14,7 @@ import msgspec
 from appliance.site.assignment import Order
 from appliance.site.client import Ending, RoundOverError, Site, Work
 from appliance.trainer.approvals import Approvals
+from appliance.trainer.libraries import import_problem
 from appliance.trainer.own.meanwhile import Meanwhile
 from appliance.trainer.scheduling import compute_in_background
 from appliance.trainer.session import Session
@@ -42,6 +43,9 @@ def serve(
         _Learner(approvals, make, socket, folder, slate).work()
     except ApplianceError as error:
         slate.reason = str(error)
+    except ImportError as error:
+        log.debug("an import failed", exc_info=error)
+        slate.reason = import_problem(error)
     except SystemExit as error:
         slate.reason = f"the task ended its own process (sys.exit, {error.code})"
     except BaseException as error:  # a plug-in may raise anything, and the parent must go on

@@ -5,6 +5,7 @@ import logging
 from pathlib import Path
 
 from appliance.trainer import code
+from appliance.trainer.libraries import import_problem
 from appliance.trainer.task import Task
 from appliance.trainer.vision import declare_operators
 from appliance.words.errors import OperatorError
@@ -37,7 +38,8 @@ def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = 
     except Exception as error:
         # A plug-in may raise anything: its author gets the traceback in the log, and the operator a sentence.
         log.debug("the task %s can't be made", settings.name, exc_info=error)
-        raise OperatorError(f"task.name: {settings.name} can't be made ({type(error).__name__}: {error})") from error
+        why = import_problem(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise OperatorError(f"task.name: {settings.name} can't be made ({why})") from error
     if not isinstance(task, Task):
         raise OperatorError(
             f"task.name: {settings.name} made no appliance.trainer.task.Task, but {type(task).__name__}"

@@ -20,6 +20,8 @@ from appliance.words.errors import OperatorError, PrivacyError
 from appliance.words.ids import Digest
 from appliance.words.settings import Privacy, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.words.studies import Study
+from tests.ports import free_ports
+from tests.process.cluster import cli
 from tests.process.waiting import pass_time, until
 from tests.unit.site.running import Node
 
@@ -205,3 +207,26 @@ def test_a_study_with_a_privacy_budget_until_it_is_spent(trainer: Trainer) -> No
         trainer.do("train", base, limited)
     assert trainer.do("judge", trainer.keep(trained), limited).epsilon <= 8
     assert trainer.child == child, "no process has ended for it"
+
+
+def test_a_missing_library_is_named_and_the_data_is_not_blamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    trainer = Trainer(tmp_path)
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    trainer.approvals.add(limited, "alice")
+    sentence = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
+    with trainer.node, trainer.start() as process:
+        try:
+            with pytest.raises(OperatorError, match=f"^{sentence}$"):
+                trainer.do("first", study=limited)
+        finally:
+            process.kill()
+    plan = ClusterPlan(
+        nodes=1, base_port=free_ports(10), rounds=limited.rounds, privacy=Privacy(epsilon=8.0, trusted_sites=True)
+    )
+    [file] = create_cluster(tmp_path / "checked", plan)
+    checked = subprocess.run(cli("check", "--config", file), capture_output=True, text=True, check=False)
+    assert checked.returncode == 1
+    assert sentence in checked.stderr
+    assert "this site's data" not in checked.stderr
