@@ -23,7 +23,6 @@ from appliance.words.errors import OperatorError
 from appliance.words.ids import StudyName, Version
 from appliance.words.measures import ACCURACY, Measure
 from appliance.words.requests import RollBack
-from appliance.words.settings import TaskSettings
 from appliance.words.text import shown
 
 if TYPE_CHECKING:  # loads PyTorch, a second
@@ -122,13 +121,17 @@ def export(
     content = api.model(entry)
     notes = _notes(entry, config.cluster.name, form)
     if form == "torch":
-        from appliance.trainer import tasks  # noqa: PLC0415 - loads PyTorch, a second
+        import torch  # noqa: PLC0415 - takes a second
+
+        from appliance.trainer import tasks  # noqa: PLC0415 - loads PyTorch, too
         from appliance.trainer.own.answering import kept_for  # noqa: PLC0415 - loads PyTorch, too
         from appliance.trainer.serving import program_of  # noqa: PLC0415 - loads PyTorch, too
 
         learned = api.study(entry.study).study
         settings = learned.task
-        notes = _notes(entry, config.cluster.name, form, settings, _OWN if own else "")
+        # PyTorch does not promise that one version loads the programs of another.
+        more = {"task": settings, "torch": str(torch.__version__), **({"warning": _OWN} if own else {})}
+        notes = _notes(entry, config.cluster.name, form, **more)
         kept = kept_for(_trainers_folder(config), entry.study, entry.digest) if own else None
         if settings.data not in config.data:
             raise OperatorError(f"this site has no data called {settings.data}, by which the program is tried")
@@ -153,8 +156,8 @@ def _keep_safe(*paths: Path, force: bool) -> None:
             raise OperatorError(f"{path} is there already; give --force to overwrite it")
 
 
-def _notes(entry: LineageEntry, cluster: str, form: str, task: TaskSettings | None = None, warning: str = "") -> bytes:
-    """``task``: names the columns that an exported program needs."""
+def _notes(entry: LineageEntry, cluster: str, form: str, **more: object) -> bytes:
+    """``more``: further keys, such as the task, which names the columns that an exported program needs."""
     lineage = {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in ("here", "answer")}
     notes = {
         "cluster": cluster,
@@ -162,8 +165,7 @@ def _notes(entry: LineageEntry, cluster: str, form: str, task: TaskSettings | No
         "digest": entry.digest,
         "format": form,
         "lineage": lineage,
-        **({} if task is None else {"task": task}),
-        **({"warning": warning} if warning else {}),
+        **more,
     }
     return msgspec.json.format(msgspec.json.encode(notes), indent=2)
 

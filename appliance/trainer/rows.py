@@ -62,7 +62,9 @@ class Samples:
         """As ``Rows.digest``."""
         content = hashlib.sha256()
         for tensor in (self.features, self.targets):
-            content.update(np.ascontiguousarray(tensor.numpy()).data)
+            # As integers of the same size, because NumPy has neither bfloat16 nor the 8-bit floats.
+            bits = tensor.detach().view({1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, tensor.dtype))
+            content.update(np.ascontiguousarray(bits.numpy()).data)
         return content.digest()
 
 

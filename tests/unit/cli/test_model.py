@@ -174,6 +174,7 @@ async def test_a_program_for_serving_says_what_the_network_says(
     notes = json.loads((tmp_path / "m1.pt2.json").read_text())
     assert json.loads(extra["p2pfl-node.json"]) == notes
     assert (notes["version"], notes["format"], notes["task"]["name"]) == (1, "torch", "ann")
+    assert notes["torch"] == torch.__version__
 
 
 # --- predict ----------------------------------------------------------------------------------------------------------
