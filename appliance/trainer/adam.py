@@ -57,14 +57,22 @@ class Adam:
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
         """As ``Steps.step``. A parameter without a gradient stays as it is, and so do its moments."""
-        touched = [place for place, gradient in enumerate(gradients) if gradient is not None]
+        # CUDA's kernel refuses tensors of several devices or dtypes in one call.
+        groups: dict[tuple[torch.device, torch.dtype], dict[int, Tensor]] = {}
+        for place, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
+            if gradient is not None:
+                groups.setdefault((parameter.device, parameter.dtype), {})[place] = gradient
+        for group in groups.values():
+            self._step(group, rate)
+
+    def _step(self, gradients: Mapping[int, Tensor], rate: float) -> None:
         parameters, first, second, counts = (
-            [kept[place] for place in touched] for kept in (self._parameters, self._first, self._second, self._counts)
+            [kept[place] for place in gradients] for kept in (self._parameters, self._first, self._second, self._counts)
         )
         torch._foreach_add_(counts, 1.0)
         torch._fused_adam_(
             parameters,
-            [gradient for gradient in gradients if gradient is not None],
+            list(gradients.values()),
             first,
             second,
             [],

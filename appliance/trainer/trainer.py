@@ -1,5 +1,6 @@
 """Trains and judges a study's task on one site's rows."""
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from threading import Event
@@ -96,6 +97,7 @@ class Trainer:
         self._tells_part = tells_part and account is None  # the noise of a privacy budget protects rows better
         rows = min(len(task.held_out), MOST_CASES)
         told = torch.from_numpy(part_of(rows)) if self._tells_part else torch.arange(rows)
+        self._least_cases = least_cases
         self._may_tell = len(told) >= least_cases
         self._told_rows = told if self._may_tell else told[:0]
         self.network = Network(task, settings.seed, self.device)
@@ -336,7 +338,10 @@ class Trainer:
         if not self._may_tell:
             return none
         if account is None:
-            return self.judging.count(self.network.module, stop, heard, self._told_rows)
+            counts = self.judging.count(self.network.module, stop, heard, self._told_rows)
+            # A task's metric may have a value for only a few rows. Its sum would then reveal them.
+            few = {name: 0 for name, rows in counts.defined.items() if rows < self._least_cases}
+            return dataclasses.replace(counts, own={**counts.own, **few}, defined={**counts.defined, **few})
 
         def count() -> bytes:
             counts = self._telling.count(self.network.module, stop, heard)

@@ -422,3 +422,52 @@ def test_complex_weights_are_refused_by_name() -> None:
         OperatorError, match=r"tensor (weight|bias) holds torch\.complex64, and only real numbers travel"
     ):
         Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3, dtype=torch.complex64)))
+
+
+# --- dtypes -----------------------------------------------------------------------------------------------------------
+
+
+class Mixed(nn.Module):
+    """Has parameters of three dtypes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList([nn.Linear(4, 4).bfloat16(), nn.Linear(4, 4).double(), nn.Linear(4, 3)])
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        for layer in self.layers:
+            inputs = layer(inputs.to(next(layer.parameters()).dtype))
+        return inputs
+
+
+def test_adam_gives_its_kernel_one_dtype_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = by_hand(Brought(Mixed), partial(adam, fused=True)).float()
+    kernel = torch._fused_adam_
+
+    def as_on_cuda(parameters: list[Tensor], *others: Any, **options: Any) -> None:
+        assert len({parameter.dtype for parameter in parameters}) == 1
+        kernel(parameters, *others, **options)
+
+    monkeypatch.setattr(torch, "_fused_adam_", as_on_cuda)
+    assert same(trained(Brought(Mixed)), expected)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.int8, torch.bool])
+def test_rows_of_any_dtype_are_trained_on_and_told_apart(dtype: torch.dtype) -> None:
+    def task(sign: int) -> Task:
+        samples = Samples((sign * rows().features).relu().to(dtype), rows().targets)
+        return Brought(lambda: nn.Linear(4, 3), samples, held_out=samples, inputs=Tensor.float)
+
+    assert trained(task(1))
+    assert Trainer(SETTINGS, task(1)).origin == Trainer(SETTINGS, task(1)).origin != Trainer(SETTINGS, task(-1)).origin
+
+
+def test_a_metric_that_few_rows_have_stays_at_the_site() -> None:
+    def of_first(count: int) -> Callable[[Tensor, Tensor], Tensor]:
+        return lambda _, targets: torch.where(torch.arange(len(targets)) < count, 4711.0, torch.nan)
+
+    metrics = {"rare": of_first(9), "common": of_first(10)}
+    trainer = Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3), held_out=rows(count=10), metrics=metrics))
+    told = trainer.judge(trainer.initial_model())
+    assert (told.own["rare"], told.defined) == (0, {"rare": 0, "common": 10})
+    assert trainer.evaluate(trainer.initial_model()).own == pytest.approx({"rare": 4711, "common": 4711})
