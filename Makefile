@@ -1,6 +1,9 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   ruff, mypy --strict, and the tests of the code
 # make test-stories   what the documents, the examples and the demonstrations promise, on real clusters
+# make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
+# make test-newest   the same tests on the newest Python 3.14
+# make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
 # make nightly   the long searches: histories under faults, fuzzing, code broken on purpose; about five hours on 2 cores
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
@@ -13,13 +16,19 @@ READY := $(VENV)/.ready
 UPSTREAM := $(VENV)/upstream
 STORIES := tests/process/stories
 KEY ?= $(P2PFL_SIGNING_KEY)
+PYTHONS := .pythons
+# What runs on other Pythons. Tests in these places that import PyTorch are skipped, and pytest lists them.
+WITHOUT_TORCH := tests/process/test_numpy_sites.py tests/scenarios \
+	$(addprefix tests/unit/,aggregation cli config consensus evidence exchange http mesh node operator raft rounds site \
+		steering storage systemd trainer words)
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-stories test-system nightly lint lock rpm repo clean
+.PHONY: help setup setup-pythons setup-system demo test test-stories test-lowest test-newest test-system-smoke test-system
+.PHONY: nightly lint lock rpm repo clean
 
 help:
-	@sed -n '1,8s/^# //p' Makefile
+	@sed -n '1,/^$$/s/^# //p' Makefile
 
 setup: $(READY)
 
@@ -55,6 +64,36 @@ test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
 	$(BIN)/pytest -m alone $(STORIES)
 
+# $(1): the version of Python, which conda-forge has in its newest patch release; $(2): options of .ci/requirements.py
+define environment
+	@command -v micromamba >/dev/null || { echo "make: micromamba is needed to install Python $(1); see CONTRIBUTING.md" >&2; exit 1; }
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix "$(CURDIR)/$(@D)" --override-channels --channel conda-forge python=$(1) pip
+	$(@D)/bin/python .ci/requirements.py $(2) >$(@D)/requirements.txt
+	$(@D)/bin/python -m pip install --quiet --root-user-action ignore --requirement $(@D)/requirements.txt
+	@touch $@
+endef
+
+define test_without_torch
+	$(<D)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
+	$(<D)/bin/python --version
+	$(<D)/bin/python -m pytest -n 3 --dist worksteal --without-torch $(WITHOUT_TORCH)
+endef
+
+setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready
+
+$(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
+	$(call environment,3.11,--lowest)
+
+$(PYTHONS)/newest/.ready: pyproject.toml constraints.txt .ci/requirements.py
+	$(call environment,3.14)
+
+test-lowest: $(PYTHONS)/lowest/.ready
+	$(test_without_torch)
+
+test-newest: $(PYTHONS)/newest/.ready
+	$(test_without_torch)
+
 # Each of these commands also runs alone, and each has --help.
 nightly: $(READY)
 	tests/models/check.sh
@@ -74,6 +113,12 @@ nightly: $(READY)
 test-system: $(READY)
 	@$(BIN)/python -m tests.system
 
+test-system-smoke: $(READY)
+	@$(BIN)/python -m tests.system --smoke
+
+setup-system: $(READY)
+	@$(BIN)/python -m tests.system --setup-only
+
 # Writes the newest versions that pyproject.toml allows, as installed now, into constraints.txt; then what of them the
 # RPM bundles.
 lock: $(READY)
@@ -92,4 +137,4 @@ repo:
 	packaging/rpm/make-repo --key "$(KEY)" --rpms dist --out dist/repo
 
 clean:
-	rm -rf $(VENV) .bench build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(PYTHONS) .bench build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,5 +1,9 @@
 """Options of the whole test suite."""
 
+import importlib.util
+import signal
+from collections.abc import Generator
+
 import hypothesis
 import pytest
 
@@ -8,7 +12,40 @@ hypothesis.settings.register_profile("short", deadline=None, max_examples=25)
 hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000)
 hypothesis.settings.load_profile("short")
 
+NEEDS_TORCH = "needs PyTorch; make test runs it"
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add ``--rewrite``: scenario files get the output that the code gives now. Commit the diff only if it is meant."""
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected output in tests/scenarios/*.txt")
+    parser.addoption("--without-torch", action="store_true", help="skip, and list, the tests that import PyTorch")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    # A shell starts background jobs with SIGINT ignored. Processes that tests start and interrupt would inherit that.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if config.getoption("--without-torch") and importlib.util.find_spec("torch"):
+        raise pytest.UsageError("--without-torch is for an environment without PyTorch, and this one has it")
+
+
+def _lacks_torch(config: pytest.Config, failure: object) -> bool:
+    return config.getoption("--without-torch") and "No module named 'torch'" in str(failure)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    if report.failed and _lacks_torch(collector.config, report.longrepr):
+        report.outcome, report.longrepr = "skipped", (str(collector.path), 1, NEEDS_TORCH)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and _lacks_torch(item.config, report.longrepr):
+        report.outcome, report.longrepr = "skipped", (str(item.path), 1, NEEDS_TORCH)
+    return report

@@ -24,7 +24,11 @@ def test_all_nodes_run_in_one_terminal_until_ctrl_c(tmp_path: Path) -> None:
         run.send_signal(signal.SIGINT)
         assert run.wait(20) == 0
     finally:
-        run.kill()
+        run.terminate()  # SIGKILL would leave its nodes running
+        try:
+            run.wait(20)
+        finally:
+            run.kill()
     lines = (tmp_path / "terminal").read_text().splitlines()
     assert {line.split()[2] for line in lines} == {"node0", "node1", "node2"}, "each line names its node"
     assert sum("SIGTERM: stopping" in line for line in lines) == 3

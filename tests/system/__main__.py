@@ -4,6 +4,7 @@ That is in network, mount and process namespaces of their own: with the last pro
 bridge, its mounts and its guests away, however the run ended. Only cgroups are left, and removed here.
 """
 
+import argparse
 import os
 import shutil
 import signal
@@ -42,13 +43,25 @@ nft add table inet trial
 
 def main() -> int:
     """Run the system tests; return 77 if this machine can't, pytest's exit status otherwise."""
+    parser = argparse.ArgumentParser(epilog="Other options go to pytest.", allow_abbrev=False)
+    parser.add_argument("--smoke", action="store_true", help="only build, install, provision and kill the leader")
+    parser.add_argument(
+        "--setup-only", action="store_true", help="only build the guests' image and Ansible"
+    )
+    chosen, for_pytest = parser.parse_known_args()
     # As Ctrl-C does: the run below is killed, and with it its namespaces and all guests.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if problem := _cannot():
         print(f"test-system: {problem}", file=sys.stderr)
         return CANNOT
-    _build()
-    options = ["-v", "-s", "--exitfirst", "--timeout", "900", str(Path(__file__).parent), *sys.argv[1:]]
+    if chosen.setup_only:
+        image.build(CACHE)
+        control.build()
+        return 0
+    _build(_smoke_parts() if chosen.smoke else _all_parts())
+    if chosen.smoke:
+        for_pytest += ["-m", "smoke"]
+    options = ["-v", "-s", "--exitfirst", "--timeout", "900", str(Path(__file__).parent), *for_pytest]
     tests = [sys.executable, "-m", "pytest", *options]
     try:
         return subprocess.run(
@@ -58,14 +71,28 @@ def main() -> int:
         remove_cgroups()
 
 
-def _build() -> None:
-    """Build what the tests need, side by side, before the network is shut out: all of it downloads something."""
-    parts: dict[str, Callable[[], object]] = {
+def _smoke_parts() -> dict[str, Callable[[], object]]:
+    # A guest of test_packages.py mounts these, and no smoke test reads them.
+    for unused in ("torch", "rpms-3.12"):
+        (CACHE / unused).mkdir(exist_ok=True)
+    return {
+        "the guests' root file system": lambda: image.build(CACHE),
+        "Ansible": control.build,
+        "the packages, and their signed repository": lambda: repository.build(CACHE, repository.VERSIONS[:1]),
+    }
+
+
+def _all_parts() -> dict[str, Callable[[], object]]:
+    return {
         "the guests' root file system, and the core for its Python 3.12": _build_guests,
         "Ansible": control.build,
         "two versions of the packages, and their signed repository": lambda: repository.build(CACHE),
         "a Python with PyTorch, as a site may have one": lambda: repository.build_own_python(CACHE),
     }
+
+
+def _build(parts: dict[str, Callable[[], object]]) -> None:
+    """Build what the tests need, side by side, before the network is shut out: all of it downloads something."""
     begin = time.monotonic()
     with ThreadPoolExecutor() as pool:
         builds = {pool.submit(build): name for name, build in parts.items()}

@@ -1,7 +1,6 @@
 """The five guests, for all system tests together: a test finds them as the one before has left them."""
 
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,12 +24,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if Path(__file__).parent in item.path.parents and item.path.name != "test_unit_file.py":
             item.add_marker(pytest.mark.skip(reason="needs root and guests of its own: make test-system"))
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip the remaining operations once the hour of ``.ci/run`` is nearly over. All other tests always run."""
-    if item.path.stem == ORDER[-1] and time.time() > float(os.environ.get("P2PFL_LAST_CALL", "inf")):
-        pytest.skip("this machine is too slow to run it within the hour of .ci/run; make test-system has no limit")
 
 
 @pytest.fixture(scope="session")

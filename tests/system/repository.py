@@ -6,7 +6,7 @@ import http.server
 import shutil
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
@@ -45,15 +45,15 @@ OWN_PYTHON = ("torch", "numpy", "msgspec", "safetensors", "click", "sdnotify", "
 """What packaging/rpm/README.md says that a site's own Python must have."""
 
 
-def build(cache: Path) -> Path:
-    """Build both versions from this checkout, and return the folder of the signed repository."""
+def build(cache: Path, versions: Sequence[str] = VERSIONS) -> Path:
+    """Build these versions from this checkout, and return the folder of the signed repository."""
     rpms = cache / "rpms"
     shutil.rmtree(rpms, ignore_errors=True)
     build_rpm = ("env", f"PYTHON={sys.executable}", ROOT / "packaging/rpm/build-rpm", "--quick")
     with ThreadPoolExecutor() as pool:
         builds = [
             pool.submit(sh, *build_rpm, "--version", version, "--out", rpms, "--wheels", cache / "wheels")
-            for version in VERSIONS
+            for version in versions
         ]
         for done in as_completed(builds):
             done.result()

@@ -27,6 +27,7 @@ p2pfl-node study start /root/quick.toml
     cluster.wait_study("digits")
 
 
+@pytest.mark.smoke
 def test_the_leader_is_killed(cluster: Cluster) -> None:
     leader, term = cluster.wait_leader()
     version, rest = cluster.version(leader), cluster.others(leader)

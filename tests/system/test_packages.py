@@ -58,6 +58,7 @@ def _check_bill(guest: Guest, package: str) -> None:
     assert {each["purl"].split("/")[1].split("@")[0] for each in json.loads(bill)["components"]} == bundled | own
 
 
+@pytest.mark.smoke
 def test_one_command_installs_a_node_that_trains(bare: Guest) -> None:
     bare.run(f"{INSTALL} p2pfl-node")
     assert _packages(bare) == ["p2pfl-node", "p2pfl-node-core", "p2pfl-trainer"]

@@ -24,6 +24,7 @@ def test_the_playbooks_are_clean(control: Control) -> None:
     say(f"ansible-lint: {control.lint()}")
 
 
+@pytest.mark.smoke
 def test_the_playbook_provisions_five_machines(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
         guest.run(BE_RHEL)
@@ -68,6 +69,7 @@ def _settings(guest: Guest) -> str:
     return guest.run("find /etc/p2pfl-node -type f -exec sha256sum {} +; systemctl show -p MainPID p2pfl-node")
 
 
+@pytest.mark.smoke
 def test_what_dnf_installed(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     sizes = guest.run("rpm -q --qf '%{NAME}: %{SIZE} bytes, ' p2pfl-node-core p2pfl-trainer")
@@ -106,6 +108,7 @@ def test_the_command_has_a_manual_page_and_completes(cluster: Cluster) -> None:
     assert guest.run(f"{complete}; _p2pfl_node; echo ${{COMPREPLY[*]}}").strip() == "study"
 
 
+@pytest.mark.smoke
 def test_keys_stay_where_they_were_made(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
         assert guest.run(f"stat -c '%a %U' {PKI}/node.key").strip() == "600 p2pfl-node"
@@ -115,6 +118,7 @@ def test_keys_stay_where_they_were_made(control: Control, cluster: Cluster) -> N
     say(f"of {len(files)} files on the control machine only {keys[0]} is a private key")
 
 
+@pytest.mark.smoke
 def test_the_group_operates_and_nobody_else(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     ask = "p2pfl-node member list 2>&1 || true"
@@ -126,6 +130,7 @@ def test_the_group_operates_and_nobody_else(cluster: Cluster) -> None:
     say("a user of the group p2pfl-node operates the node, and reads no file of its state; others do neither")
 
 
+@pytest.mark.smoke
 def test_it_is_hardened_and_still_works(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     for unit in ("p2pfl-node", "p2pfl-trainer"):
@@ -137,6 +142,7 @@ def test_it_is_hardened_and_still_works(cluster: Cluster) -> None:
     cluster.wait_version(version + 1)
 
 
+@pytest.mark.smoke
 def test_the_firewall_lets_members_in_and_nobody_else(cluster: Cluster) -> None:
     guest, member = cluster.guests[0], cluster.guests[1]
     assert member.can_connect(guest, 7000)
@@ -186,6 +192,7 @@ def test_reload_applies_what_can_change(cluster: Cluster) -> None:
     say("systemctl reload applied logging.level, and refused a file with an unknown key; the process is the same")
 
 
+@pytest.mark.smoke
 def test_nothing_reaches_the_outside(cluster: Cluster) -> None:
     """The guests' way out is this machine's end of the bridge, in a network namespace that leads nowhere."""
     assert "default via" in cluster.guests[0].run("ip route")

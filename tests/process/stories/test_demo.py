@@ -48,15 +48,6 @@ def test_a_leader_dies_and_both_tables_are_printed(tmp_path: Path) -> None:
     until(lambda: not processes_of(folder), "all of them to end", within_s=2)
 
 
-@pytest.fixture
-def heeds_sigint() -> Iterator[None]:
-    """Whoever runs the tests in the background may ignore SIGINT, and a child would inherit that."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
-@pytest.mark.usefixtures("heeds_sigint")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_demonstration_ends_all_its_nodes(tmp_path: Path, number: signal.Signals) -> None:
     folder = tmp_path / "kept"
@@ -74,7 +65,7 @@ def test_an_interrupted_demonstration_ends_all_its_nodes(tmp_path: Path, number:
 
 
 @pytest.fixture
-def address(tmp_path: Path, heeds_sigint: None) -> Iterator[str]:
+def address(tmp_path: Path) -> Iterator[str]:
     """Where the page of a demonstration that stays is. It must end at once, and leave nothing, on Ctrl-C."""
     folder = tmp_path / "kept"
     command = [*DEMO, "--stay", "--keep", str(folder)]

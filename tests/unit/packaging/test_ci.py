@@ -1,49 +1,66 @@
-"""What .ci/run makes of a machine that can't run the system tests' guests."""
+""".ci/run runs every step, and fails if one fails or can't run."""
 
-import os
 import shutil
 import subprocess
+import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
-RUN = Path(__file__).parents[3] / ".ci/run"
-REASON = "test-system: this machine lacks what guests need"
+ROOT = Path(__file__).parents[3]
+STEPS = ["test", "test-stories", "test-lowest", "test-newest", "test-system-smoke"]
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A checkout in which everything passes, and in which the guests can't run."""
+    """A checkout with its own programs. Its make records each target, and fails for the one in $FAILS."""
     (tmp_path / ".ci").mkdir()
-    (tmp_path / "tests/system").mkdir(parents=True)
-    (tmp_path / "tests/system/packages.txt").write_text("none\n")
-    shutil.copy(RUN, tmp_path / ".ci/run")
-    _program(tmp_path / "bin/make", "")
-    _program(tmp_path / "bin/apt-get", "")
-    _program(tmp_path / ".venv/bin/python", f"echo '{REASON}' >&2; exit 77")
+    (tmp_path / "bin").mkdir()
+    shutil.copy(ROOT / ".ci/run", tmp_path / ".ci/run")
+    for name in ("bash", "dirname", "nice", "id"):
+        (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
+    scripts = {"make": 'echo "$1" >>targets; [ "$1" != "$FAILS" ]', "chromium": "", "prometheus": "", "curl": ""}
+    for name, script in scripts.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
     return tmp_path
 
 
-def _program(path: Path, script: str) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(f"#!/bin/sh\n{script}\n")
-    path.chmod(0o755)
+def _run(checkout: Path, fails: str = "") -> subprocess.CompletedProcess[str]:
+    environment = {"PATH": str(checkout / "bin"), "FAILS": fails}
+    return subprocess.run([checkout / ".ci/run"], env=environment, capture_output=True, text=True, check=False)
 
 
-def _run(checkout: Path, *, user: int, ci: str) -> tuple[int, list[str]]:
-    _program(checkout / "bin/id", f"echo {user}")
-    environment = {"PATH": f"{checkout / 'bin'}:{os.environ['PATH']}", "CI": ci}
-    done = subprocess.run([checkout / ".ci/run"], env=environment, capture_output=True, text=True, check=False)
-    return done.returncode, done.stderr.splitlines()
+def _targets(checkout: Path) -> list[str]:
+    return (checkout / "targets").read_text().split()
 
 
-@pytest.mark.parametrize(("user", "ci"), [(0, ""), (1000, "true"), (0, "true")])
-def test_guests_that_should_run_and_cannot_are_a_failure(checkout: Path, user: int, ci: str) -> None:
-    code, said = _run(checkout, user=user, ci=ci)
-    assert (code, said[-1]) == (1, REASON)
+def test_it_runs_every_step_and_each_is_a_target(checkout: Path) -> None:
+    assert _run(checkout).returncode == 0
+    assert [target for target in _targets(checkout) if target.startswith("test")] == STEPS
+    makefile = (ROOT / "Makefile").read_text()
+    assert [target for target in _targets(checkout) if f"\n{target}:" not in makefile] == []
 
 
-def test_a_developer_without_root_is_told_that_the_guests_were_skipped(checkout: Path) -> None:
-    code, said = _run(checkout, user=1000, ci="")
-    assert code == 0
-    assert said == [REASON, "ci: the tests in guests were skipped; all others passed"]
+@pytest.mark.parametrize("step", STEPS)
+def test_a_failed_step_fails_the_run_and_the_others_still_run(checkout: Path, step: str) -> None:
+    done = _run(checkout, fails=step)
+    assert done.returncode == 1
+    assert f"ci: make {step}: FAILED" in done.stdout
+    assert done.stdout.count(": passed") == len(STEPS) - 1
+
+
+def test_a_missing_browser_is_a_failure(checkout: Path) -> None:
+    (checkout / "bin/chromium").unlink()
+    done = _run(checkout)
+    assert done.returncode == 1
+    assert "ci: chromium is missing" in done.stdout
+
+
+def test_the_lowest_libraries_are_the_lower_bounds() -> None:
+    command = [sys.executable, ROOT / ".ci/requirements.py", "--lowest"]
+    pins = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
+        pin = requirement.partition(",")[0].replace(">=", "==")
+        assert (pin in pins) != requirement.startswith("torch")
