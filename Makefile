@@ -70,7 +70,7 @@ define environment
 	rm -rf $(@D)
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$(@D)" --override-channels --channel conda-forge python=$(1) pip
 	$(@D)/bin/python .ci/requirements.py $(2) >$(@D)/requirements.txt
-	$(@D)/bin/python -m pip install --quiet --root-user-action ignore --requirement $(@D)/requirements.txt
+	$(@D)/bin/python -m pip install --quiet --root-user-action ignore --no-compile --requirement $(@D)/requirements.txt
 	@touch $@
 endef
 

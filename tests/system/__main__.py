@@ -45,9 +45,7 @@ def main() -> int:
     """Run the system tests; return 77 if this machine can't, pytest's exit status otherwise."""
     parser = argparse.ArgumentParser(epilog="Other options go to pytest.", allow_abbrev=False)
     parser.add_argument("--smoke", action="store_true", help="only build, install, provision and kill the leader")
-    parser.add_argument(
-        "--setup-only", action="store_true", help="only build the guests' image and Ansible"
-    )
+    parser.add_argument("--setup-only", action="store_true", help="only build the guests' image and Ansible")
     chosen, for_pytest = parser.parse_known_args()
     # As Ctrl-C does: the run below is killed, and with it its namespaces and all guests.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
