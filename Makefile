@@ -9,7 +9,7 @@
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3.12)
+PYTHON ?= $(shell command -v python3.11 || command -v python3.12 || command -v python3.13 || command -v python3.14)
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -34,7 +34,7 @@ setup: $(READY)
 
 # PyTorch first and pinned: whatever else asks for torch then finds it, and pulls in no other build of it.
 $(READY): pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { echo "make: Python 3.11 or 3.12 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "make: Python 3.11 to 3.14 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
 	@echo "setting up $(VENV) with $$($(PYTHON) --version). PyTorch for GPUs is a download of 3 GB, and takes 6 GB on the disk."
 	@echo "For the CPU alone it is 0.2 GB:  PIP_EXTRA_INDEX_URL=$(CPU_INDEX) make $(MAKECMDGOALS)"
 	$(PYTHON) -m venv --clear $(VENV)
