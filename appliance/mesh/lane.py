@@ -95,6 +95,7 @@ class Lane(asyncio.Protocol):
             self.end(error)
             return
         if wait_s > 0 and self._transport is not None and not self._transport.is_closing():
+            self._heard_at += wait_s  # while this node does not read, it can't tell whether the peer is silent
             self._transport.pause_reading()
             self._loop.call_later(wait_s, self._read_on)
 

@@ -221,7 +221,7 @@ class Pair:
     def pace(self, size: int, frames: int) -> float:
         """Count what came (``LaneKeeper``)."""
         now = self._now()
-        wait_s = self._allowance.spend(size, now, messages=frames)
+        wait_s = self._allowance.spend_received(size, now, messages=frames)
         if self._allowance.refused_s(now):
             raise RemoteError(f"floods this node with messages for consensus: it is refused for {REFUSED_S:g} s")
         return wait_s

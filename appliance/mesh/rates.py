@@ -93,9 +93,19 @@ class Allowance:
         elif wait_s > 0 and self._owes_since is None:
             self._owes_since = now
         elif self._owes_since is not None and now - self._owes_since > PATIENCE_S:
-            self._owes_since = None
-            self._refused_until = Monotonic(now + REFUSED_S)
+            self._refuse(now)
         return wait_s
+
+    def spend_received(self, size: int, now: Monotonic, *, messages: int) -> float:
+        """As ``spend``, for a batch that was read at once: one that alone exceeds ``PATIENCE_S`` is a flood."""
+        wait_s = self.spend(size, now, messages=messages)
+        if wait_s > PATIENCE_S:
+            self._refuse(now)
+        return wait_s
+
+    def _refuse(self, now: Monotonic) -> None:
+        self._owes_since = None
+        self._refused_until = Monotonic(now + REFUSED_S)
 
     def refused_s(self, now: Monotonic) -> float:
         """Return for how many seconds more the peer is refused; 0 if it is not."""

@@ -143,6 +143,33 @@ async def test_a_member_that_floods_is_refused_for_a_while(
         assert lanes(node, "node2") == 2
 
 
+async def test_a_burst_of_small_frames_is_reported_as_a_flood(
+    town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One read can hold so many frames that the rate limit would pause the connection for longer than SILENT_S."""
+    monkeypatch.setattr(pair, "LIMITS", msgspec.structs.replace(pair.LIMITS, messages_per_s=1.0, messages_at_once=10.0))
+    async with town.mesh("node0"):
+        wire = await lane_of(town, wires)
+        wire.writer.write(HELLO + frame(FrameKind.CONSENSUS, b"x") * 1000)
+        await wire.ended()
+    assert said(caplog, "floods this node") == 1
+
+
+async def test_a_pause_in_reading_is_not_taken_for_the_silence_of_the_peer(
+    town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lane, "ALIVE_EVERY_S", 0.05)
+    monkeypatch.setattr(lane, "SILENT_S", 1.0)
+    monkeypatch.setattr(pair, "LIMITS", msgspec.structs.replace(pair.LIMITS, messages_per_s=50.0, messages_at_once=1.0))
+    async with town.mesh("node0") as node:
+        consensus = Consensus(node)
+        wire = await lane_of(town, wires)
+        wire.writer.write(HELLO + frame(FrameKind.CONSENSUS, b"x") * 100)  # a pause of 2 s
+        await until(lambda: len(consensus.heard) == 100)
+        wire.writer.write(frame(FrameKind.CONSENSUS, b"after the pause"))
+        await until(lambda: ("node1", b"after the pause") in consensus.heard)
+
+
 async def test_a_lane_that_nobody_reads_drops_what_is_new(town: Town, node: HttpMesh, wires: list[Wire]) -> None:
     wire = await lane_of(town, wires)
     wire.writer.write(HELLO)
