@@ -84,8 +84,11 @@ def _nodes_alone(files: Sequence[Path]) -> Iterator[LocalCluster]:
 
 
 async def _run(file: Path, journal: JournalHandler | None, trainer: Sequence[str]) -> None:
-    from appliance.node.wiring import run as run_node  # noqa: PLC0415 - takes a moment to load
+    from appliance.node.preflight import check_cryptography  # noqa: PLC0415 - takes a moment to load
+    from appliance.node.wiring import run as run_node  # noqa: PLC0415 - as above
 
+    for warning in check_cryptography(load(file)):
+        logging.getLogger(__name__).warning("%s", warning)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 

@@ -13,6 +13,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
+
 from appliance.config.config import Config
 from appliance.consensus import raftos_shim
 from appliance.mesh.pki.certificates import cluster_of
@@ -31,6 +34,7 @@ def examine(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
     if config.consensus.engine == "raftos":
         raftos_shim.require()
         raftos_shim.read_secret(config.consensus)
+    limits = check_cryptography(config)
     _check_folder(config.state)
     has_run = os.path.exists(config.state / "consensus" / "log")
     if not _is_running(config.state):
@@ -40,7 +44,22 @@ def examine(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
     # What a running cluster has agreed on counts more than these keys: a member that has left may still be in the file.
     if doubts and not has_run:
         raise ConfigurationError(doubts[0])
-    return identity, doubts
+    return identity, doubts + limits
+
+
+def check_cryptography(config: Config) -> list[str]:
+    """Return warnings about what the installed cryptography lacks. Raises ConfigurationError if the node needs it."""
+    try:
+        MLKEM768PrivateKey.generate()
+    except UnsupportedAlgorithm:
+        lack = (
+            "the installed package cryptography has no ML-KEM (install its wheel from PyPI, "
+            "or build it with OpenSSL 3.5 or newer)"
+        )
+        if config.envelopes.seal != "rsa":
+            raise ConfigurationError(f'envelopes.seal is "{config.envelopes.seal}", and {lack}') from None
+        return [f'{lack}, so this node can\'t take part in a study with privacy.exchange = "sum"']
+    return []
 
 
 def _check_folder(state: Path) -> None:

@@ -50,6 +50,43 @@ def refusal(file: Path, command: str = "run", *more: str) -> str:
     return ran.stderr.removeprefix("Error: ").rstrip("\n")
 
 
+@pytest.fixture
+def without_ml_kem(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As a cryptography that is built with an OpenSSL before 3.5."""
+    monkeypatch.setattr("cryptography.hazmat.backends.openssl.backend.mlkem_supported", lambda: False)
+
+
+@pytest.mark.usefixtures("without_ml_kem")
+@pytest.mark.parametrize("command", ["run", "check"])
+def test_hybrid_encryption_without_ml_kem(file: Path, config: Config, command: str) -> None:
+    hybrid = msgspec.structs.replace(config.envelopes, seal="rsa+mlkem768")
+    file.write_text(template.render(msgspec.structs.replace(config, envelopes=hybrid)))
+    assert "the installed package cryptography has no ML-KEM" in refusal(file, command)
+
+
+@pytest.mark.usefixtures("without_ml_kem")
+def test_without_ml_kem_a_node_starts_and_warns_of_secure_aggregation(
+    file: Path, config: Config, caplog: pytest.LogCaptureFixture
+) -> None:
+    warning = """can't take part in a study with privacy.exchange = "sum\""""
+    assert warning in CliRunner().invoke(main, ["check", "--config", str(file)]).stdout
+    with socket.create_server(("127.0.0.1", config.me.mesh_port)):  # ends the start after the check
+        assert "is in use" in refusal(file)
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["run"]])
+def test_a_processor_that_is_too_old_for_numpy(monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
+    def import_module(_: str) -> None:
+        raise RuntimeError("NumPy was built with baseline optimizations: \n(X86_V2) but your machine doesn't support:")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("importlib.import_module", import_module)
+        ran = CliRunner().invoke(main, arguments)
+    assert ran.exit_code == 1
+    assert "x86-64-v2" in ran.output
+
+
 def test_mesh_port_in_use(file: Path, config: Config) -> None:
     with socket.create_server(("127.0.0.1", config.me.mesh_port)):
         assert refusal(file) == (
