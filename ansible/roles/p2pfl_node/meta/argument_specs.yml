@@ -78,6 +78,15 @@ argument_specs:
     short_description: Upgrade one node while the whole cluster is healthy, and wait until it is again
     options:
       p2pfl_node_version: *version
+  finalize:
+    short_description: Finalize the upgrade, if p2pfl_node_finalize asks for it
+    options:
+      p2pfl_node_finalize:
+        type: bool
+        default: false
+        description:
+          - Whether rolling_upgrade.yml ends with C(p2pfl-node member finalize), which turns on the new version's rules.
+          - This is irreversible. Afterwards no node can go back to the former version.
   let_in:
     short_description: Have the leader add all nodes with p2pfl_node_join that are no members yet
     options: {}

@@ -6,10 +6,13 @@
     group: root
     mode: "0644"
 
+- name: Find the protocol that the cluster was founded with
+  ansible.builtin.import_tasks: protocol.yml
+
 - name: Write node.toml, if the node would start with it, and can do the first study
   ansible.builtin.template:
     src: node.toml.j2
-    dest: /etc/p2pfl-node/node.toml
+    dest: "{{ p2pfl_node_config }}"
     owner: root
     group: root
     mode: "0644"

@@ -1,0 +1,13 @@
+- name: Finalize the upgrade, on one node for all
+  when: p2pfl_node_finalize | bool
+  run_once: true
+  block:
+    - name: Look at the protocol in use
+      ansible.builtin.command: p2pfl-node status --json
+      check_mode: false
+      changed_when: false
+      register: p2pfl_node_status
+
+    - name: Have all members sign the protocol upgrade
+      ansible.builtin.command: p2pfl-node member finalize
+      changed_when: (p2pfl_node_status.stdout | from_json).protocol | default(1) == 1

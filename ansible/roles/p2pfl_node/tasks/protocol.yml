@@ -1,0 +1,54 @@
+# Sets p2pfl_node_protocol, for cluster.protocol in node.toml. The key says how the cluster was founded, so it never changes:
+# an existing cluster gets newer rules only through a log entry that all members sign (finalize.yml).
+
+# Also the machines that --limit leaves out: a new machine alone must not look like a new cluster.
+- name: Ask each machine whether it belongs to a cluster already
+  ansible.builtin.shell: |
+    config={{ p2pfl_node_config | quote }}
+    if grep -Eqs '^\s*node\s*=' "$config"; then
+      protocol=$(sed -En 's/^\s*(cluster\.)?protocol\s*=\s*([0-9]+).*/\2/p' "$config")
+      echo "${protocol:-1}"
+    elif test -e {{ p2pfl_node_state | quote }}/consensus; then
+      echo state
+    else
+      echo new
+    fi
+  delegate_to: "{{ item }}"
+  loop: "{{ groups.p2pfl_node }}"
+  run_once: true
+  ignore_unreachable: true
+  ignore_errors: true # otherwise an unreachable machine ends the play despite ignore_unreachable
+  check_mode: false
+  changed_when: false
+  register: p2pfl_node_asked_protocols
+
+- name: Ask whether the installed version knows the key, which 0.2 does not
+  ansible.builtin.command: p2pfl-node member finalize --help
+  check_mode: false
+  changed_when: false
+  failed_when: p2pfl_node_installed.rc != 0 and 'No such command' not in p2pfl_node_installed.stderr
+  register: p2pfl_node_installed
+
+- name: Choose the protocol
+  vars:
+    p2pfl_node_found: "{{ p2pfl_node_asked_protocols.results | selectattr('stdout', 'defined') | selectattr('stdout') }}"
+    p2pfl_node_silent: "{{ groups.p2pfl_node | difference(p2pfl_node_found | map(attribute='item')) }}"
+    p2pfl_node_configured: "{{ p2pfl_node_found | selectattr('stdout', 'match', '[0-9]') }}"
+    p2pfl_node_is_new: "{{ p2pfl_node_found | rejectattr('stdout', 'equalto', 'new') | length == 0 }}"
+    p2pfl_node_too_old: >-
+      {{ ansible_play_hosts | map('extract', hostvars, ['p2pfl_node_installed', 'rc']) | select | length > 0 }}
+  block:
+    # No node can have run before the cluster had a certificate authority.
+    - name: Check that no unreachable machine may hold an existing cluster
+      ansible.builtin.assert:
+        quiet: true
+        that: not (p2pfl_node_is_new and p2pfl_node_silent | length > 0 and p2pfl_node_authority_here.stat.exists)
+        fail_msg: >-
+          Can't tell whether this cluster is new: no machine that answers has a node, and {{ p2pfl_node_silent | join(', ') }}
+          can't be reached. Run the playbook again when they can
+
+    - name: Keep this node's protocol, or take that of the others, or found the cluster with the newest one
+      ansible.builtin.set_fact:
+        p2pfl_node_protocol: >-
+          {{ (p2pfl_node_configured | selectattr('item', 'equalto', inventory_hostname) | list + p2pfl_node_configured)
+             | map(attribute='stdout') | first | default(2 if p2pfl_node_is_new and not p2pfl_node_too_old else 1) }}
