@@ -1,6 +1,6 @@
 """A cluster is upgraded one node after another: today's code, and the same with the first additions of a next release.
 
-What is new waits until every node knows it. Until somebody uses it, each node can go back.
+New keys and fields wait for the finalization. test_mixed_releases.py has the upgrade from the last real release.
 """
 
 import os
@@ -16,7 +16,8 @@ import pytest
 from appliance import __version__
 from appliance.config.study_file import render_study
 from appliance.words.ids import NodeName, StudyName
-from appliance.words.requests import Steer
+from appliance.words.protocol import PROTOCOL
+from appliance.words.requests import Finalize, Steer
 from appliance.words.settings import Rounds
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
@@ -27,8 +28,8 @@ NEXT = "99.0.0"
 ADDITIONS = {
     "__init__.py": {f'__version__ = "{__version__}"': f'__version__ = "{NEXT}"'},
     "words/protocol.py": {
-        "PROTOCOL = 1\n": "PROTOCOL = 2\n",
-        "NEW: dict[str, int] = {}\n": 'NEW: dict[str, int] = {"training.xyz": 2, "Participation.xyz": 2}\n',
+        f"\nPROTOCOL = {PROTOCOL}\n": f"\nPROTOCOL = {PROTOCOL + 1}\n",
+        "\nT = ": '\nNEW |= {"training.xyz": PROTOCOL, "Participation.xyz": PROTOCOL}\nT = ',
     },
     "words/settings.py": {
         "    proximal: NonNegative = 0.0\n": "    proximal: NonNegative = 0.0\n    xyz: int | UnsetType = UNSET\n"
@@ -153,20 +154,17 @@ def test_an_upgrade_node_after_node(story: Story) -> None:
     story.restart("node2", NEXT)
     story.lead("node2")
     assert story.start("node0") == "", "an old node starts a study, and a new one leads"
-    story.lead("node0")
-    assert story.start("node2") == "", "the other way round"
     assert "node0 and node1 run versions that don't know training.xyz: upgrade them" in story.start("node2", XYZ)
     story.restart("node1", NEXT)
     assert f"node0 runs {__version__}, which doesn't know training.xyz: upgrade it first" in story.start("node2", XYZ)
-    assert not story.says_xyz(), "node0 could not read it"
-
     story.restart("node0", NEXT)
+    assert "member finalize" in story.start("node2", XYZ)
     assert story.start("node0") == ""
-    assert story.says_xyz()
-    story.restart("node1", __version__)
-    assert story.start("node1") == "", "nobody has used the new key, so a node can go back"
-    story.restart("node1", NEXT)
+    assert not story.says_xyz(), "each node can still go back"
+
+    cluster["node1"].api.ask(Finalize())
     assert story.start("node1", XYZ) == ""
+    assert story.says_xyz()
 
     too_old = story.stop("node0", __version__)
     too_old.start()
