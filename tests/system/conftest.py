@@ -11,7 +11,15 @@ from tests.system.cluster import Cluster
 from tests.system.control import Control
 from tests.system.guests import CACHE, Lab, sh
 
-ORDER = ("test_unit_file", "test_packages", "test_trainer", "test_provisioning", "test_failures", "test_operations")
+ORDER = (
+    "test_unit_file",
+    "test_founding",
+    "test_packages",
+    "test_trainer",
+    "test_provisioning",
+    "test_failures",
+    "test_operations",
+)
 IN_MEMORY = 15 * 2**30
 """A machine with that much memory keeps the guests' disks there: they hold 5 GB, which takes a minute to delete."""
 
