@@ -72,9 +72,8 @@ class Load:
         """Any entry will do."""
         return True
 
-    def is_ready(self, entry: Entry) -> bool:  # noqa: ARG002
-        """An entry needs nothing."""
-        return True
+    def validate(self, proposal: object) -> None:
+        """Every entry is valid."""
 
     def snapshot(self) -> bytes:
         """Nothing is all that the entries amount to."""

@@ -13,7 +13,7 @@ from appliance.operator.views import MembersView, Status
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
 from appliance.words.quorum import quorum
-from appliance.words.requests import AddMember, Guard, RemoveMember
+from appliance.words.requests import AddMember, Finalize, Guard, RemoveMember
 from appliance.words.settings import Host, Member
 from appliance.words.sites import listed
 
@@ -152,6 +152,19 @@ def _why_not_removed(members: MembersView, node: NodeName) -> str:
         f"it is still a member, so keep it and its state folder. {missing} more of {listed(others)} must ask, or "
         f"{node} itself: p2pfl-node member remove {node} --wait"
     )
+
+
+@member.command()
+@config_option
+def finalize(file: Path) -> None:
+    """Begin this release's rules, after all members are upgraded. This is irreversible.
+
+    Type it once, on any node. All members must be up, because each one signs. Afterwards no member can go back to an
+    earlier release.
+    """
+    api = NodeApi(load(file).state)
+    api.ask(Finalize())
+    click.echo(f"the cluster uses protocol {api.status().protocol}")
 
 
 @member.command()

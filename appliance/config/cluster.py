@@ -13,6 +13,7 @@ import shutil
 import tempfile
 from collections import Counter
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 from msgspec import Struct
@@ -71,6 +72,7 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
         base_port: the mesh's. The next port is for consensus, the one after for the operator API. The second node on
             the same host has ports that are higher by 10, and so on.
         name: the cluster's.
+        protocol: whose rules the cluster has from its start.
         data: the source of the nodes' data. Node i gets shard ``data.shard`` + i. The number of shards is
             ``data.shards``, or the number of nodes if that is larger.
         each: each node's own data, if they don't share one data set; all with the same source.
@@ -83,6 +85,7 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
     hosts: tuple[str, ...] = ("127.0.0.1",)
     base_port: int = 7000
     name: str = "p2pfl"
+    protocol: Literal[1, 2] = 2
     data: Data = Data()
     each: tuple[Data, ...] = ()
     consensus: Consensus = Consensus()
@@ -215,7 +218,7 @@ def _folder(path: Path) -> Path:
 def _config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeName, number: int) -> Config:
     return Config(
         node=node,
-        cluster=Cluster(name=plan.name, members=members),
+        cluster=Cluster(name=plan.name, members=members, protocol=plan.protocol),
         identity=Identity(
             ca=Path("tls/ca.pem"),
             certificate=Path("tls/node.pem"),

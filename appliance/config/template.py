@@ -35,7 +35,7 @@ def render(config: Config) -> str:
     parts = [
         _HEAD,
         lines({"node": config.node, "state": config.state}),
-        _table("cluster", {"name": config.cluster.name, **({"join": True} if config.cluster.join else {})}),
+        _table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
         "".join(f"\n[cluster.members.{_key(name)}]\n{lines(_place(member))}" for name, member in members.items()),
         _table("identity", _fields(config.identity)),
         section("studies", config.studies, shown=("accept",)),
@@ -62,6 +62,11 @@ def section(name: str, content: Struct, shown: tuple[str, ...] = ()) -> str:
     defaults = type(content)()
     fields = {key: value for key, value in _fields(content).items() if key in shown or value != getattr(defaults, key)}
     return _table(name, fields) if fields else ""
+
+
+def _cluster_options(config: Config) -> dict[str, object]:
+    options: dict[str, object] = {"join": True} if config.cluster.join else {}
+    return options if config.cluster.protocol == 1 else {**options, "protocol": config.cluster.protocol}
 
 
 def _table(name: str, fields: Mapping[str, Value]) -> str:

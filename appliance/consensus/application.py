@@ -6,6 +6,7 @@ from typing import Protocol
 from appliance.raft.contradictions import Contradiction
 from appliance.raft.durable import Roll
 from appliance.raft.messages import Entry
+from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.ready import Role
 from appliance.raft.stretch import Stretch
 from appliance.words.ids import NodeName, Term
@@ -39,8 +40,8 @@ class Application(Protocol):
     def accepts(self, data: bytes) -> bool:
         """Say whether a correct leader can have proposed this: every node answers the same."""
 
-    def is_ready(self, entry: Entry) -> bool:
-        """Say whether this node has all that an entry needs; it signs for the entry only then, and is asked again."""
+    def validate(self, proposal: Proposal) -> Objection | None:
+        """Return why this node does not sign these entries; it is asked again with each heartbeat."""
 
     def snapshot(self) -> bytes:
         """Return all that the committed entries so far amount to."""

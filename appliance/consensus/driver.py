@@ -139,7 +139,7 @@ class ConsensusDriver:
                 keys=self._signatures,
                 others=self._others,
                 accepts=self._accepts,
-                is_ready=self._application.is_ready,
+                validate=self._application.validate,
             )
             self._lanes.attach(self._on_message, self._on_met, self._on_parted)
             self._task = asyncio.create_task(self._run(), name="consensus")
@@ -166,7 +166,8 @@ class ConsensusDriver:
         """Propose an entry: its index and term, once it is durable here; None if this node can't propose.
 
         It is committed when ``on_committed`` brings that index with that term; brought with another term, it is lost.
-        Raises StateError if the disk failed, ValueError on what the other nodes couldn't read.
+        Raises StateError if the disk failed, ValueError on what the other nodes couldn't read, and OperatorError on
+        what the validator rejects.
         """
         check_proposal(data)  # here too, because an error in the core's turn would end consensus
         return await self._ask(lambda now: self._raft.propose(data, now))
@@ -278,7 +279,7 @@ class ConsensusDriver:
     def _accepts(self, entry: Entry) -> bool:
         """Say whether a correct leader can have proposed an entry."""
         if entry.kind != "members":
-            return entry.kind != "data" or self._application.accepts(entry.data)
+            return self._application.accepts(entry.data) if entry.kind == "data" else entry.kind == "leads"
         try:
             check_places(membership_of_entry(entry))
         except RemoteError:

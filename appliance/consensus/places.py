@@ -10,7 +10,7 @@ from appliance.words.settings import Cluster, Member
 
 def place_of(member: Member) -> Place:
     """Return a member's place as a text."""
-    return f"{member.host} {member.mesh_port} {member.consensus_port}"
+    return member.place
 
 
 def membership_of(cluster: Cluster) -> Membership:

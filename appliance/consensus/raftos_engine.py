@@ -33,6 +33,9 @@ class RaftosStanding(NamedTuple):
     term: Term
     membership: Membership
     turns: dict[NodeName, int]
+    # Upstream signs nothing, so no entry waits for signatures.
+    commit_index: Index = 0
+    last_index: Index = 0
 
 
 class RaftosEngine:

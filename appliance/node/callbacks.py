@@ -7,6 +7,7 @@ from appliance.node.conductor import Conductor
 from appliance.raft.contradictions import Contradiction
 from appliance.raft.durable import Roll
 from appliance.raft.messages import Entry
+from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.ready import Role
 from appliance.raft.stretch import Stretch
 from appliance.words.ids import NodeName, Term
@@ -49,8 +50,8 @@ class Callbacks:
     def accepts(self, data: bytes) -> bool:
         return self._conductor.signing.accepts(data)
 
-    def is_ready(self, entry: Entry) -> bool:
-        return self._conductor.signing.is_ready(entry)
+    def validate(self, proposal: Proposal) -> Objection | None:
+        return self._conductor.signing.validate(proposal)
 
     def snapshot(self) -> bytes:
         return self._conductor.snapshot()

@@ -30,6 +30,7 @@ from appliance.node.signing import Signing
 from appliance.node.succession import Succession
 from appliance.node.sums.leading import SumsLeading
 from appliance.node.sums.participating import SumsParticipating
+from appliance.node.upgrade import Upgrade
 from appliance.raft.contradictions import Contradiction
 from appliance.raft.durable import Roll
 from appliance.raft.messages import Entry
@@ -61,6 +62,8 @@ from appliance.words.messages import (
     Stored,
     TokenSigned,
     TokenWanted,
+    UpgradeSigned,
+    UpgradeWanted,
 )
 from appliance.words.parts import NOTHING
 from appliance.words.settings import Cluster, Member
@@ -103,7 +106,8 @@ class Conductor:
         self._adding = SumsLeading(core, shells, errands, self._sums, carry_out=self._do)
         self.conditions = Conditions()
         self.protocols = Protocols(core, shells.mesh, self.conditions)
-        self.signing = Signing(core, shells, cluster, fetch=self._fetch, agrees=self._sums.agrees)
+        self.signing = Signing(core, shells, errands, cluster, self._sums, fetch=self._fetch)
+        self.upgrade = Upgrade(core, shells, errands, cluster, self.signing.has_signed)
         self.requests = Requests(
             core,
             shells,
@@ -112,6 +116,7 @@ class Conductor:
             protocols=self.protocols,
             roll_back=self.roll_back,
             signing=self.signing,
+            upgrade=self.upgrade,
         )
         self.history = History()
         self._standing = TrainerStanding()
@@ -141,6 +146,8 @@ class Conductor:
             self._participating.lineage_went_on()
             self._errands.mended("aggregation")  # whatever kept a round from ending is over, whichever node led
             say_committed(self._core.lineage)
+        self._shells.mesh.level = self._core.studies.protocol
+        self.upgrade.found()
         self._do(actions)
         self._advance_sums()
 
@@ -176,6 +183,7 @@ class Conductor:
     def restore(self, state: bytes) -> None:
         """Consensus: a snapshot stands for all that was committed so far."""
         self._do(self._core.restore(state, self._now()))
+        self._shells.mesh.level = self._core.studies.protocol
         head = self._core.lineage.head
         if head is not None:
             self._participating.lineage_went_on()
@@ -229,6 +237,8 @@ class Conductor:
                 self._tell_consensus(peer, message)
             case Asked() | Answered():
                 self.requests.take(peer, message)
+            case UpgradeWanted() | UpgradeSigned():
+                self.upgrade.on_message(peer, message)
             case Revocations() | Leaving() | Condition():
                 self._take_news(peer, message)
             case ResignWanted():
@@ -291,7 +301,9 @@ class Conductor:
         if self._shells.credentials.tick(now):
             for news in self._shells.credentials.revocations():
                 self._shells.mesh.broadcast(news)
-        self._shells.mesh.level = self.protocols.common
+        self.upgrade.found()
+        self.signing.tick()
+        self.requests.tick()
         self._check_hours()
         self._check_trainer()
         check_twins(self._shells.mesh, self._errands)

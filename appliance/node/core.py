@@ -23,13 +23,12 @@ from appliance.rounds.studies import Studies, StudyState
 from appliance.rounds.training import TrainerStanding
 from appliance.rounds.transfer import Transfer
 from appliance.rounds.turns import Accepting, Ahead, StudyTurns, told
-from appliance.words.entries import read_entry, read_whole
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.words.locked_sums import Roster
 from appliance.words.messages import Announcement, LeaderStatement, Opening, Stored
 from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, Demanded, Part, read_demand
+from appliance.words.requests import Committed, ProtocolUpgrade
 from appliance.words.settings import Consensus, Models
 from appliance.words.sites import listed
 from appliance.words.studies import Study
@@ -100,6 +99,8 @@ class NodeCore:
         self.leader: NodeName | None = None
         self.leader_since = now
         """Since when ``leader`` holds: how long it has led, or how long there has been none."""
+        self.advanced_at = now
+        """When this node applied the latest model or masked sum."""
         self._resigning = False
         self.joins = joins
         """This node waits to be let into the cluster for the first time."""
@@ -202,7 +203,8 @@ class NodeCore:
             if entry.kind == "data":
                 actions += self._committed(entry, now)
             elif entry.kind == "members":
-                self.studies.members_changed(membership_of(entry).names)
+                membership = membership_of(entry)
+                self.studies.members_changed(membership.names, membership.learners)
             elif entry.kind == "leads" and self.role is Role.LEADER and entry.term == self.term:
                 actions += self.aggregator.lead(self.term, self._agenda(now), now)
                 if self._resigning:
@@ -214,6 +216,9 @@ class NodeCore:
 
     def _committed(self, entry: Entry, now: Monotonic) -> list[Action]:
         found = self._whole(entry)
+        if isinstance(found, ProtocolUpgrade):
+            self.studies.upgrade(found)
+            return [Note("info" if self.leader else "debug", f"the cluster uses protocol {self.studies.protocol}")]
         if found is None or isinstance(found, Committed):
             return [] if found is None else self._changed(found, now)
         model, is_ours = found, self.is_leading and entry.term == self.term
@@ -224,6 +229,7 @@ class NodeCore:
                 return [Note("info", note)]
             turned = self.aggregator.turn_to(self._agenda(now), now)
             return [Note("info", note), *turned, self._remove_old_models()]
+        self.advanced_at = now
         if isinstance(model, LockedSum):  # from now on, it alone may be opened
             self._undecided.pop(model.digest, None)
             return list(self.aggregator.locked(self._agenda(now), now))
@@ -231,22 +237,21 @@ class NodeCore:
         self._decided(entry.term + 1 if is_ours else entry.term, {model.digest})
         return [*self.aggregator.committed(model, self._agenda(now), now), *self.participant.committed(model, now)]
 
-    def _whole(self, entry: Entry) -> GlobalModel | LockedSum | Committed | None:
-        """Return what an entry says; None for a part of something whose rest is still to come."""
+    def _whole(self, entry: Entry) -> GlobalModel | LockedSum | Committed | ProtocolUpgrade | None:
         try:
-            found = read_entry(entry.data)
-            if isinstance(found, Part):
-                whole = self.studies.gather(found)
-                return None if whole is None else read_whole(whole)
-            if not isinstance(found, Demanded):
-                return found
-            demand = read_demand(found)
+            return self.studies.read(entry.data)
         except RemoteError as error:
             # To leave out what others may be able to read would fork the lineage (invariant 2).
             raise StateError(
                 f"entry {entry.index} of the consensus log can't be read here ({error}); {_TOO_OLD}"
             ) from None
-        return Committed(demand.request, demand.by, found.at, demand.change, demand.number)
+
+    def on_own_proposal_rejected(self, reason: str, now: Monotonic) -> list[Action]:
+        """This leader's model or sum is invalid by now, for example because its study is being deleted."""
+        if self.aggregator.phase is not Phase.COMMITTING:
+            return []
+        note = Note("info", f"the result of round {self.studies.next_round} is not proposed: {reason}")
+        return [note, *self.aggregator.turn_to(self._agenda(now), now), self._remove_old_models()]
 
     def _changed(self, entry: Committed, now: Monotonic) -> list[Action]:
         """A study was started, approved, paused and so on; or that is refused, or was done before."""
@@ -326,7 +331,7 @@ class NodeCore:
         return list(self.participant.opened(opening, now))
 
     def problem_with(self, roster: Roster) -> str | None:
-        """Return why this node takes no part in a roster; None if it does; empty if it can't tell yet."""
+        """Return why a roster is not valid; None if it is; empty if it can't tell yet."""
         if roster.study not in self.studies.by_name or roster.round > self.studies.next_round:
             return ""
         voters, liars = frozenset(self._turns.members), self.aggregator.electorate.liars
@@ -388,11 +393,11 @@ class NodeCore:
         return None
 
     def roll_back(self, version: Version, now: Monotonic, request: RequestId | None = None) -> list[Action]:
-        """An operator asks that an earlier model become the head again.
+        """An operator asks that an earlier model become the head again. Raises OperatorError."""
+        return list(self.aggregator.roll_back(self.rollback_target(version), now, request))
 
-        Raises:
-            OperatorError: it can't; the text says why.
-        """
+    def rollback_target(self, version: Version) -> GlobalModel:
+        """Return the entry of a version. Raises OperatorError if this leader can't roll back to it."""
         target, head = self.lineage.at(version), self.lineage.head
         if target is None or head is None:
             raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
@@ -406,7 +411,7 @@ class NodeCore:
             raise OperatorError(f"the study {head.study} does not train now; see p2pfl-node study list")
         if self.aggregator.rollback is not None:
             raise OperatorError(f"a rollback to version {self.aggregator.rollback.model.version} is under way")
-        return list(self.aggregator.roll_back(target, now, request))
+        return target
 
     def resign(self, now: Monotonic) -> list[Action]:
         """Hand over as soon as nothing is half done: the period is over, an operator asked, or the node stops."""

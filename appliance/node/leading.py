@@ -19,7 +19,7 @@ from appliance.node.sealed.outbound import Outbound
 from appliance.node.shells import Shells
 from appliance.rounds import actions as do
 from appliance.rounds.collected import Made
-from appliance.words.errors import RemoteError
+from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Monotonic, NodeName, Round, Term, short
 from appliance.words.messages import ModelRequest, Proposed, Signed, encode
 from appliance.words.models import GlobalModel, LockedSum
@@ -180,7 +180,14 @@ class Leading:
 
     async def _propose(self, entry: GlobalModel | LockedSum) -> None:
         content = msgspec.msgpack.encode(fitted(entry, self._shells.mesh.level))
-        if await self._shells.consensus.propose(content) is None:
+        try:
+            place = await self._shells.consensus.propose(content)
+        except StateError:
+            raise
+        except OperatorError as error:
+            self._carry_out(self._core.on_own_proposal_rejected(str(error), self._now()))
+            return
+        if place is None:
             self._carry_out(self._core.aggregator.proposal_refused(self._now()))
 
     async def _hand_over(self) -> None:

@@ -156,7 +156,7 @@ class RunningNode:
     @property
     def _all_faults(self) -> dict[str, str]:
         keys = {"keys": self._pool.fault} if self._pool.fault else {}
-        return {**self._faults, **self._shells.consensus.faults, **keys}
+        return {**self._faults, **self._shells.consensus.faults, **self._conductor.signing.faults, **keys}
 
     def _latest_update(self) -> UpdateView | None:
         assignment, samples = self._shells.participant_work.latest or (None, 0)

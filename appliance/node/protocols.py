@@ -1,46 +1,35 @@
 """Which version of the protocol each member speaks, and so what may be used."""
 
-from collections.abc import Mapping
-
 from appliance.node.conditions import Conditions
 from appliance.node.core import NodeCore
 from appliance.node.ports import Mesh
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
 from appliance.words.protocol import PROTOCOL, news_in
-from appliance.words.requests import Request, StartStudy
+from appliance.words.requests import Change, Finalize, Request
 from appliance.words.sites import listed
 from appliance.words.studies import Study
 
 
 class Protocols:
-    """The members' protocol numbers: the last one that each has told, be it up or down.
-
-    Each member knows at least what the log has: a node that can't read that is no member any more.
-    """
+    """The committed protocol decides what may be used. What peers tell of their versions only explains an error."""
 
     def __init__(self, core: NodeCore, mesh: Mesh, conditions: Conditions) -> None:
         self._core = core
         self._mesh = mesh
         self._conditions = conditions
 
-    def _numbers(self) -> Mapping[NodeName, int]:
-        told, committed = self._mesh.protocols, self._core.studies.protocol
-        return {peer: max(told.get(peer, 1), committed) for peer in self._mesh.peers}
-
-    @property
-    def common(self) -> int:
-        """The highest protocol number that every member knows."""
-        return min([PROTOCOL, *self._numbers().values()])
-
-    def check(self, asked: Study | Request) -> None:
-        """Raise OperatorError if a member is too old for what somebody asks for."""
-        asked = asked.study if isinstance(asked, StartStudy) else asked
-        numbers = self._numbers()
-        for what, since in news_in(asked).items():
-            old = {peer for peer, number in numbers.items() if number < since}
-            if old:
+    def check(self, asked: Study | Request | Change) -> None:
+        """Raise OperatorError if the cluster's protocol is too old for what somebody asks for."""
+        is_finalize = isinstance(asked, Finalize)
+        needs = {f"protocol {PROTOCOL}": PROTOCOL} if is_finalize else news_in(asked)
+        for what, since in needs.items():
+            if since <= self._core.studies.protocol:
+                continue
+            if old := {peer for peer in self._mesh.peers if self._mesh.protocols.get(peer, 1) < since}:
                 raise OperatorError(self._too_old(what, old))
+            if not is_finalize:
+                raise OperatorError(f"{what} needs protocol {since}: p2pfl-node member finalize")
 
     def _too_old(self, what: str, old: set[NodeName]) -> str:
         versions = {peer: said.version for peer, said in self._conditions.newest.items() if peer in old}

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from typing import cast
 
 import msgspec
 
@@ -13,27 +14,33 @@ from appliance.node.members import check_addition, check_removal, members_view
 from appliance.node.protocols import Protocols
 from appliance.node.shells import Shells
 from appliance.node.signing import Signing
+from appliance.node.upgrade import Upgrade
 from appliance.rounds.actions import Ask
 from appliance.rounds.studies import ANSWERS_KEPT
+from appliance.validation.membership import may_remove
 from appliance.words.errors import OperatorError, StateError
 from appliance.words.ids import NodeName, RequestId, Version
 from appliance.words.messages import Answered, Asked
 from appliance.words.models import LATEST
-from appliance.words.protocol import fitted
+from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, fitted
 from appliance.words.requests import (
     AddMember,
+    AuthorizeRollback,
     Change,
     Demand,
     Demanded,
+    Finalize,
     Guard,
+    Promote,
     RemoveMember,
     Request,
     RollBack,
     StartStudy,
     read_demand,
 )
-from appliance.words.settings import Cluster, Member
+from appliance.words.settings import Cluster
 from appliance.words.studies import problem_of
+from appliance.words.throttle import Throttle
 
 AGAIN_S = 2.0
 ANSWERED_WITHIN_S = 30.0
@@ -61,6 +68,7 @@ class Requests:
         protocols: Protocols,
         roll_back: Callable[[Version, RequestId], None],
         signing: Signing,
+        upgrade: Upgrade,
     ) -> None:
         self._core = core
         self._shells = shells
@@ -69,6 +77,8 @@ class Requests:
         self._protocols = protocols
         self._roll_back = roll_back
         self._signing = signing
+        self._upgrade = upgrade
+        self._promotion = Throttle(AGAIN_S)
         self._number = 0
         self._removing = asyncio.Lock()
         self._answers: dict[RequestId, asyncio.Future[str]] = {}
@@ -83,6 +93,15 @@ class Requests:
         """
         self._protocols.check(request)
         request_id = id_ or self._shells.random(16)
+        studies = self._core.studies
+        if isinstance(request, Finalize) and studies.protocol >= PROTOCOL:
+            return
+        if isinstance(request, RollBack) and studies.protocol >= SIGNED_CHANGES and studies.present is not None:
+            authorization = AuthorizeRollback(request_id, studies.present.digest, request.version)
+            await self._ask(self._shells.random(16), authorization)
+        await self._ask(request_id, request)
+
+    async def _ask(self, request_id: RequestId, request: Request | Change) -> None:
         answer = self._answers[request_id] = asyncio.get_running_loop().create_future()
         end, was_sent = self._shells.clock() + ANSWERED_WITHIN_S, False
         try:
@@ -105,20 +124,42 @@ class Requests:
             "again"
         )
 
-    async def _here(self, id_: RequestId, request: Request, end: float) -> None:
+    async def _here(self, id_: RequestId, request: Request | Change, end: float) -> None:
         """Wait until this node has the result, too: an operator may ask for a started study at once."""
-        while isinstance(request, Change | Guard) and self._shells.clock() < end:
+        while (self._is_to_sign(request) or isinstance(request, Guard | Finalize)) and self._shells.clock() < end:
+            if isinstance(request, Finalize) and self._core.studies.protocol >= PROTOCOL:
+                return
             is_guarded = isinstance(request, Guard) and self._shells.consensus.status().membership.guarded
-            if is_guarded or id_ in self._core.studies.answers:
+            is_added = (
+                isinstance(request, AddMember) and request.node in self._shells.consensus.status().membership.names
+            )
+            if is_guarded or is_added or id_ in self._core.studies.answers:
                 return
             await asyncio.sleep(LOOK_S)
 
-    def _send(self, id_: RequestId, request: Request) -> bool:
+    def _is_to_sign(self, request: Request | Change) -> bool:
+        if isinstance(request, AddMember):
+            return self._core.studies.protocol >= SIGNED_CHANGES
+        return isinstance(request, Change)
+
+    def tick(self) -> None:
+        """As a learner, ask to become a voter. The leader promotes this node once it has caught up."""
+        node, studies = self._core.node, self._core.studies
+        if studies.protocol < SIGNED_CHANGES or node in studies.authorized.promotions:
+            return
+        is_learner = node in self._shells.consensus.status().membership.learners
+        if is_learner and self._promotion.allows(node, self._shells.clock()):
+            self._send(self._shells.random(16), Promote())
+
+    def _send(self, id_: RequestId, request: Request | Change) -> bool:
         """Ask the leader; tell whether there is one."""
         leader = self._core.leader
         if leader is None or not self._core.is_member:
             return False
-        message = Asked(id_, self._signed(id_, request) if isinstance(request, Change) else request)
+        if self._is_to_sign(request):
+            message = Asked(id_, self._signed(id_, cast(Change, request)))
+        else:
+            message = Asked(id_, cast(Request, request))
         if leader == self._core.node:
             self._asked(leader, message)
         else:
@@ -156,7 +197,7 @@ class Requests:
     async def _work(self, peer: NodeName, message: Asked) -> None:
         refusal = self._done.get(message.id)  # the answer got lost
         try:
-            if refusal is None:
+            if refusal is None and await self._settled(lambda: None if self._upgrade.is_founding else "") == "":
                 refusal = await self._do(peer, message)
         except StateError:
             pass  # of consensus, which says itself what is wrong, and ends this node
@@ -191,13 +232,10 @@ class Requests:
                 if is_new:
                     self._roll_back(version, id_)
                 return await self._settled(lambda: self._end_of_rollback(id_))
-            case AddMember(node):
-                member = Member(request.host, request.mesh_port, request.consensus_port)
-                present = members_view(consensus.status().membership, self._cluster)
-                check_addition(node, member, present)
-                if {**present.voters, **present.learners}.get(node) != member:
-                    await consensus.add(node, member)
-                return await self._settled(lambda: "" if node in consensus.status().membership.names else None)
+            case AddMember():
+                return await self._add(request)
+            case Finalize():
+                return await self._finalize()
             case Guard():
                 if not consensus.status().membership.guarded:
                     await consensus.guard()
@@ -214,6 +252,12 @@ class Requests:
             self._protocols.check(demand.change)
         if isinstance(demand.change, StartStudy) and (problem := problem_of(demand.change.study)):
             return problem  # before it is in everybody's log
+        if isinstance(demand.change, AddMember):
+            is_pending = self._check_addition(demand.change)
+            refusal = await self._commit(id_, demanded, is_new=is_new) if is_pending else ""
+            return await self._add(demand.change) if refusal == "" else refusal
+        if isinstance(demand.change, AuthorizeRollback) and is_new:
+            self._core.rollback_target(demand.change.version)  # or the log would allow a rollback that was refused
         if not isinstance(demand.change, RemoveMember):
             return await self._commit(id_, demanded, is_new=is_new)
         node, wanted = demand.change.node, demand.change.wanted
@@ -232,6 +276,26 @@ class Requests:
                 return None
         return await self._settled(lambda: self._core.studies.answers.get(id_))
 
+    async def _finalize(self) -> str | None:
+        if self._core.studies.protocol < PROTOCOL and not await self._upgrade.finalize():
+            return None
+        return await self._settled(lambda: "" if self._core.studies.protocol >= PROTOCOL else None)
+
+    def _check_addition(self, request: AddMember) -> bool:
+        """Tell whether the node is yet to be added. Raises OperatorError if it can't be."""
+        present = members_view(self._shells.consensus.status().membership, self._cluster)
+        check_addition(request.node, request.member, present)
+        known = {**present.voters, **present.learners}.get(request.node)
+        if known not in (None, request.member):
+            raise OperatorError(f"{request.node} is a member of the cluster already")
+        return known is None
+
+    async def _add(self, request: AddMember) -> str | None:
+        consensus = self._shells.consensus
+        if self._check_addition(request):
+            await consensus.add(request.node, request.member)
+        return await self._settled(lambda: "" if request.node in consensus.status().membership.names else None)
+
     def _check_removal(self, node: NodeName) -> None:
         membership = self._shells.consensus.status().membership
         if node not in membership.names:
@@ -243,7 +307,7 @@ class Requests:
         """Remove a member, if enough sites want that by now."""
         consensus = self._shells.consensus
         membership = consensus.status().membership
-        if node not in membership.names or not self._signing.may_leave(node, membership):
+        if node not in membership.names or not may_remove(node, self._core.studies.removals.get(node, ()), membership):
             return ""
         await consensus.remove(node)
         return await self._settled(lambda: None if node in consensus.status().membership.names else "")

@@ -201,6 +201,7 @@ def status_of(
         engine=engine,
         voters=sorted(core.aggregator.electorate.members),
         liars=core.aggregator.electorate.liars,
+        protocol=core.studies.protocol,
         nodes=dict(nodes),
     )
     return advised(status)

@@ -14,7 +14,17 @@ from appliance.operator.reading import as_json
 from appliance.operator.subject import Subject
 from appliance.words.errors import OperatorError
 from appliance.words.ids import Digest
-from appliance.words.requests import AddMember, Decide, Guard, RemoveMember, Request, RollBack, StartStudy, Steer
+from appliance.words.requests import (
+    AddMember,
+    Decide,
+    Finalize,
+    Guard,
+    RemoveMember,
+    Request,
+    RollBack,
+    StartStudy,
+    Steer,
+)
 from appliance.words.studies import Study
 
 LONG = 128 * 1024
@@ -121,6 +131,8 @@ def in_words(request: Request) -> str:
             words = f"removes {node}" if wanted else f"no longer wants to remove {node}"
         case Guard():
             words = "has the cluster withstand members that lie"
+        case Finalize():
+            words = "finalizes the upgrade"
         case _:
             assert_never(request)
     return words

@@ -11,6 +11,7 @@ from appliance.operator.machines import CERTIFICATE_WARNS_DAYS, strangers
 from appliance.operator.views import NodeView, ProblemView, Status
 from appliance.operator.votes import votes
 from appliance.words.ids import NodeName
+from appliance.words.protocol import PROTOCOL
 from appliance.words.sites import REASONS, REFUSED, any_of, listed
 
 ELECTION_TAKES_S = 10.0
@@ -24,6 +25,7 @@ _TOLD = (REASONS["stopped"], REASONS["disk"])
 """Reasons that a node gives when it ends."""
 _STATES = {"waiting": "waits for the next round", "training": "is training", "finished": "has finished training"}
 _JUDGING = {**_STATES, "training": "judges the model", "finished": "has judged the model"}
+_GUARD = "A member that lies can take it over. To prevent that, type: p2pfl-node member guard"
 
 
 def reason(status: Status, node: NodeName) -> str:
@@ -140,12 +142,19 @@ def _trust(status: Status) -> Iterator[str]:
         return
     if status.engine != "p2pfl":
         yield f"A member that lies can take it over, and the engine {status.engine} does not prevent that."
+    elif status.protocol < PROTOCOL:
+        yield (
+            "The upgrade is not finalized, so a leader can add nodes and roll back without a signed request. Once all "
+            "members run this version, type: p2pfl-node member finalize"
+        )
+        if not status.liars and count >= LEAST_AGAINST_LIARS:
+            yield _GUARD
     elif status.liars:
         yield f"{'One member' if status.liars == 1 else f'{status.liars} members'} may lie without harm to the others."
     elif count < LEAST_AGAINST_LIARS:
         yield f"A member that lies can take it over. That takes at least {LEAST_AGAINST_LIARS} members to prevent."
     else:
-        yield "A member that lies can take it over. To prevent that, type: p2pfl-node member guard"
+        yield _GUARD
 
 
 def outlook(status: Status) -> Iterator[str]:

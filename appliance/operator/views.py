@@ -8,6 +8,7 @@ from msgspec import Struct
 from appliance.words.ids import Digest, NodeName, Round, StudyName, Term, Version
 from appliance.words.measures import Better
 from appliance.words.models import Gain, MetricName, Metrics, WallTime
+from appliance.words.protocol import PROTOCOL
 from appliance.words.settings import Member
 from appliance.words.studies import Study
 
@@ -311,6 +312,7 @@ class Status(Struct, frozen=True):
         cluster: the cluster's name in this node's configuration.
         voters: the nodes that vote in elections. A new node votes once it has caught up.
         liars: how many of them may lie without harm to the others.
+        protocol: the protocol whose rules the cluster has committed.
         engine: ``consensus.engine``.
         nodes: each node, this one included.
         must_be_zero: numbers that should be zero, such as how many nodes are down.
@@ -376,6 +378,7 @@ class Status(Struct, frozen=True):
     cluster: str = ""
     voters: list[NodeName] = []
     liars: int = 0
+    protocol: int = PROTOCOL
     engine: str = "p2pfl"
     overdue_s: float = 0.0
 

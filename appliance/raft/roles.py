@@ -11,6 +11,7 @@ from appliance.raft.lease import Lease
 from appliance.raft.log import Log
 from appliance.raft.messages import Proof, RequestVote, RequestVoteReply, TimeoutNow
 from appliance.raft.proof import SigningKeys, content_of
+from appliance.raft.proposal import Validate
 from appliance.raft.ready import Outbox, Role, RoleChange
 from appliance.raft.tally import ElectionOutcome
 from appliance.raft.timeout import ElectionTimeout
@@ -37,6 +38,7 @@ class Roles:
         random: random.Random,
         keys: SigningKeys,
         out: Outbox,
+        validate: Validate,
         now: Monotonic,
     ) -> None:
         self._node = node
@@ -45,6 +47,7 @@ class Roles:
         self._voters = evidence.voters
         self._settings = settings
         self._keys = keys
+        self._validate = validate
         self._out = out
         self._send = out.send
         self._favourite = Favourite(node=node, log=log, settings=settings, now=now)
@@ -203,6 +206,7 @@ class Roles:
             send=self._send,
             evidence=self._evidence,
             keys=self._keys,
+            validate=self._validate,
             votes=votes,
             now=now,
         )

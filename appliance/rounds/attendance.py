@@ -44,4 +44,6 @@ class Attendance:
                 self.absent |= {member: why} if why else {}
             case Finished(epsilon=epsilon):
                 self.finished.add(member)
-                self.epsilon = max(self.epsilon, epsilon)
+                # No correct site exceeds the budget, and a committed sum has the epsilon of its cohort.
+                if self.agenda.locked is None:
+                    self.epsilon = max(self.epsilon, min(epsilon, self.agenda.study.privacy.epsilon or 0.0))

@@ -196,7 +196,8 @@ class Best:
 
         Not twice to the same model, and not while the loss is lower than the best one's.
         """
-        rows = next((rows for rows in self._groups if head.has_rows_of(rows.example)), None)
+        groups = self._groups if head.absent is not None else self._groups[self._usual : self._usual + 1]
+        rows = next((rows for rows in groups if head.has_rows_of(rows.example)), None)
         best = None if rows is None else rows.race.best
         if rows is None or best is None or best is not self.judged or most_drop >= 1:
             return ""

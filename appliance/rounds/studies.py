@@ -1,18 +1,34 @@
 """All studies of the cluster: what is committed about them, and whose turn it is. Pure, and the same on every node."""
 
+import copy
 from collections.abc import Collection, Iterable
-from dataclasses import InitVar, dataclass, field
+from dataclasses import InitVar, dataclass, field, replace
 from typing import Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from appliance.rounds.agenda import Agenda
+from appliance.rounds.authorized import Authorized
 from appliance.rounds.lineage import KEPT, Lineage
+from appliance.words.entries import read_entry, read_whole
 from appliance.words.ids import Digest, NodeName, RequestId, Round, StudyName
 from appliance.words.models import GlobalModel, LockedSum, RoundKind, WallTime
-from appliance.words.protocol import news_in
-from appliance.words.requests import Committed, Decide, Part, RemoveMember, StartStudy, Steer
+from appliance.words.requests import (
+    AcceptProtocol,
+    AddMember,
+    AuthorizeRollback,
+    Committed,
+    Decide,
+    Demanded,
+    Part,
+    Promote,
+    ProtocolUpgrade,
+    RemoveMember,
+    StartStudy,
+    Steer,
+    read_demand,
+)
 from appliance.words.settings import Models
 from appliance.words.sites import REASONS, REFUSED
 from appliance.words.studies import FirstModel, Study, problem_of
@@ -38,7 +54,6 @@ class StudyState:
     """One study, as the cluster has it.
 
     Attributes:
-        protocol: the lowest one with which a node can read the study.
         by, at: the site that started it, and when, by the leader's wall clock.
         sites: those that have approved it (True) or refused it (False).
         why: it is paused or finished.
@@ -56,13 +71,11 @@ class StudyState:
     models: InitVar[Iterable[GlobalModel]] = ()
     lineage: Lineage = field(init=False)
     digest: Digest = field(init=False)
-    protocol: int = field(init=False)
 
     def __post_init__(self, models: Iterable[GlobalModel]) -> None:
         fresh = 0 if self.study.initial else 1 + self.describes
         self.lineage = Lineage(models, self.study.rounds.measure, fresh=fresh)
         self.digest = self.study.digest
-        self.protocol = max(news_in(self.study).values(), default=1)
 
     def approving(self, members: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the members that take part."""
@@ -115,6 +128,8 @@ class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     numbers: dict[RequestId, tuple[NodeName, int]] = {}
     forgotten: dict[NodeName, int] = {}
     removals: dict[NodeName, list[NodeName]] = {}
+    protocol: int | UnsetType = UNSET
+    authorized: Authorized | UnsetType = UNSET
 
 
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
@@ -130,6 +145,7 @@ class Studies:
         answers: why each of the last requests was refused; empty for one that was done.
         locked: the sum of the next round's updates, which its members are to open.
         removals: for each member, the sites that want it to leave.
+        protocol: whose rules and formats apply; see ``ProtocolUpgrade``.
     """
 
     def __init__(self) -> None:
@@ -140,6 +156,8 @@ class Studies:
         self.answers: dict[RequestId, str] = {}
         self.locked: LockedSum | None = None
         self.removals: dict[NodeName, list[NodeName]] = {}
+        self.protocol = 1
+        self.authorized = Authorized()
         self._parts: dict[RequestId, bytes] = {}
         self._numbers: dict[RequestId, tuple[NodeName, int]] = {}
         self._forgotten: dict[NodeName, int] = {}
@@ -155,10 +173,9 @@ class Studies:
         """Whether anybody ever started a study, even if it is deleted by now."""
         return bool(self.by_name or self.answers or self.next_round)
 
-    @property
-    def protocol(self) -> int:
-        """The lowest protocol with which a node can read all studies."""
-        return max((found.protocol for found in self.by_name.values()), default=1)
+    def awaits_protocol(self, founding_protocol: int) -> bool:
+        """Tell whether this is a new cluster whose log does not state the protocol of its founders yet."""
+        return self.protocol < founding_protocol and not self.had_any
 
     def encode(self) -> bytes:
         """Return all of it, for a snapshot."""
@@ -168,7 +185,10 @@ class Studies:
         ]
         rest = self.latest, self.next_round, self.answers, self._parts, self.locked
         asked = self._numbers, self._forgotten, self.removals
-        return msgspec.msgpack.encode(_Snapshot(saved, *rest, *asked))
+        snapshot = _Snapshot(saved, *rest, *asked)
+        if self.protocol > 1:  # until then, the bytes are those of version 0.2: members compare their snapshots
+            snapshot = msgspec.structs.replace(snapshot, protocol=self.protocol, authorized=self.authorized)
+        return msgspec.msgpack.encode(snapshot)
 
     @classmethod
     def decode(cls, content: bytes) -> "Studies":
@@ -181,9 +201,45 @@ class Studies:
         studies.answers, studies._parts, studies.locked = dict(found.answers), dict(found.parts), found.locked
         studies._numbers, studies._forgotten = dict(found.numbers), dict(found.forgotten)
         studies.removals = {node: list(sites) for node, sites in found.removals.items()}
+        studies.protocol, studies.authorized = found.protocol or 1, found.authorized or Authorized()
         return studies
 
+    def copy(self) -> "Studies":
+        """Return a state to which uncommitted entries can be applied. It shares the lineages: see ``unshare``."""
+        other = copy.copy(self)
+        other.by_name = {name: copy.copy(state) for name, state in self.by_name.items()}
+        for state in other.by_name.values():
+            state.sites, state.summed = dict(state.sites), dict(state.summed)
+        other.answers, other.removals, other._parts = dict(self.answers), dict(self.removals), dict(self._parts)
+        other._numbers, other._forgotten = dict(self._numbers), dict(self._forgotten)
+        other.authorized = self.authorized.copy()
+        return other
+
+    def unshare(self, name: StudyName) -> None:
+        """Give a copy its own lineage of a study, before a model is added to it."""
+        if (state := self.by_name.get(name)) is not None:
+            self.by_name[name] = replace(state, models=state.lineage.entries)
+
     # --- what consensus commits --------------------------------------------------------------------------------------
+
+    def read(self, data: bytes) -> GlobalModel | LockedSum | Committed | ProtocolUpgrade | None:
+        """Return what a data entry says; None for a part whose rest is still to come. Raises RemoteError."""
+        found = read_entry(data)
+        if isinstance(found, Part):
+            whole = self.gather(found)
+            return None if whole is None else read_whole(whole)
+        if not isinstance(found, Demanded):
+            return found
+        demand = read_demand(found)
+        return Committed(demand.request, demand.by, found.at, demand.change, demand.number)
+
+    def upgrade(self, entry: ProtocolUpgrade) -> None:
+        """Begin to apply a protocol's rules."""
+        self.protocol = max(self.protocol, entry.protocol)
+
+    def is_replay(self, request: RequestId, by: NodeName, number: int) -> bool:
+        """Tell whether a request was applied before, or is older than those that are remembered."""
+        return request in self.answers or 0 < number <= self._forgotten.get(by, 0)
 
     def gather(self, part: Part) -> bytes | None:
         """Take in a part of a change; return the whole once this was the last one.
@@ -207,7 +263,7 @@ class Studies:
 
     def apply(self, entry: Committed) -> bool:
         """Do what was asked for, once; tell whether anything changed. ``answers`` says why not."""
-        if entry.request in self.answers or 0 < entry.number <= self._forgotten.get(entry.by, 0):
+        if self.is_replay(entry.request, entry.by, entry.number):
             return False
         if entry.number:
             self._numbers[entry.request] = entry.by, entry.number
@@ -222,6 +278,11 @@ class Studies:
                 refusal = ""
                 others = {*self.removals.get(node, ())} - {entry.by}
                 self.removals[node] = sorted(others | {entry.by} if wanted else others)
+            case AddMember() | Promote() | AuthorizeRollback():
+                refusal = ""
+                self.authorized.add(entry.by, entry.change)
+            case AcceptProtocol():
+                refusal = "it is valid only as part of a protocol upgrade"
         self._answer(entry.request, refusal)
         return not refusal
 
@@ -234,8 +295,9 @@ class Studies:
                 site, number = self._numbers.pop(oldest)
                 self._forgotten[site] = max(number, self._forgotten.get(site, 0))
 
-    def members_changed(self, members: Collection[NodeName]) -> None:
-        """Forget the demands to remove members that have left."""
+    def members_changed(self, members: Collection[NodeName], learners: Collection[NodeName] = ()) -> None:
+        """Forget the requests that a change of the membership has carried out."""
+        self.authorized.on_membership(members, learners)
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
 
     def refusal(self, name: StudyName) -> str:
@@ -317,6 +379,7 @@ class Studies:
         self.latest, self.next_round, self.locked = model.study, model.round + 1, None
         if model.request is not None:
             self._answer(model.request, "")
+            self.authorized.on_rollback(model.request)
         if model.is_tally and found.state != "finished":
             found.state, found.why = "finished", _verdict(found, model) if found.study.only_judges else outcome
         return True

@@ -10,7 +10,17 @@ from appliance.rounds.retry import Retry
 from appliance.rounds.studies import Studies, StudyState
 from appliance.rounds.transfer import Transfer
 from appliance.words.ids import Digest, Monotonic, NodeName, Round, StudyName
-from appliance.words.requests import Committed, Decide, RemoveMember, StartStudy, Steer
+from appliance.words.requests import (
+    AcceptProtocol,
+    AddMember,
+    AuthorizeRollback,
+    Committed,
+    Decide,
+    Promote,
+    RemoveMember,
+    StartStudy,
+    Steer,
+)
 
 PUT_OFF_S = 60.0
 """A study that can't go on is tried again after this time, if another one trains meanwhile."""
@@ -111,7 +121,7 @@ class Ahead:
         return found
 
 
-def told(entry: Committed) -> str:
+def told(entry: Committed) -> str:  # noqa: PLR0911 - one for each kind
     """Say in one line what was committed."""
     match entry.change:
         case StartStudy(study=study):
@@ -122,6 +132,14 @@ def told(entry: Committed) -> str:
             return f"{entry.by} has the study {name} {_DONE[to]}"
         case RemoveMember(node, wanted):
             return f"{entry.by} {'wants' if wanted else 'no longer wants'} {node} to leave"
+        case AddMember(node):
+            return f"{entry.by} asks to add {node}"
+        case Promote():
+            return f"{entry.by} asks to become a voter"
+        case AuthorizeRollback(version=version):
+            return f"{entry.by} asks to roll back to version {version}"
+        case AcceptProtocol(protocol):
+            return f"{entry.by} accepts protocol {protocol}"
 
 
 _DONE = {"pause": "pause", "resume": "go on", "stop": "end", "delete": "deleted"}

@@ -4,9 +4,9 @@ import msgspec
 
 from appliance.words.errors import RemoteError
 from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, Demanded, Part
+from appliance.words.requests import Committed, Demanded, Part, ProtocolUpgrade
 
-Said = GlobalModel | LockedSum | Demanded | Committed | Part
+Said = GlobalModel | LockedSum | Demanded | Committed | Part | ProtocolUpgrade
 
 _decoder: msgspec.msgpack.Decoder[Said] = msgspec.msgpack.Decoder(Said)
 _whole_decoder: msgspec.msgpack.Decoder[GlobalModel | LockedSum | Committed]

@@ -19,7 +19,7 @@ from appliance.words.ids import Digest, Identifier, NodeName, RequestId, Round, 
 from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
 from appliance.words.models import Encoding, Epsilon, RoundKind, SampleCount, WallTime
 from appliance.words.parts import NOTHING, Content
-from appliance.words.requests import Demanded, Request
+from appliance.words.requests import Demanded, ProtocolNumber, Request
 from appliance.words.sites import Absence
 
 T = TypeVar("T")
@@ -233,6 +233,20 @@ class Answered(Message, frozen=True):
     refusal: Reason
 
 
+class UpgradeWanted(Message, frozen=True):
+    """The leader asks a member to sign a protocol."""
+
+    term: Term
+    protocol: ProtocolNumber
+
+
+class UpgradeSigned(Message, frozen=True):
+    """A member's signed ``AcceptProtocol``."""
+
+    term: Term
+    signed: Demanded
+
+
 class SnapshotWanted(Message, frozen=True):
     """The sender lacks entries that the leader's log no longer has, so it asks for a snapshot."""
 
@@ -289,6 +303,8 @@ MeshMessage = (
     | ResignWanted
     | Asked
     | Answered
+    | UpgradeWanted
+    | UpgradeSigned
     | SnapshotWanted
     | SnapshotReply
     | HandedOn

@@ -9,24 +9,34 @@ from typing import TypeVar
 import msgspec
 from msgspec import UNSET, Struct
 
-from appliance.words.requests import Request
+from appliance.words.requests import Change, Request, StartStudy
 from appliance.words.studies import Study
 
-PROTOCOL = 1
+PROTOCOL = 2
 """This release's number; each release has its own."""
 
-NEW: dict[str, int] = {}
+SIGNED_CHANGES = 2
+"""From this protocol on, additions, promotions and rollbacks need a signed request."""
+
+NEW: dict[str, int] = dict.fromkeys(
+    ("ProtocolUpgrade", "Finalize", "UpgradeWanted", "UpgradeSigned", "AcceptProtocol", "AuthorizeRollback", "Promote"),
+    2,
+)
 """What was added since protocol 1, with the first protocol that uses it. Older nodes refuse to read it.
 
 A key of a study is called ``privacy.xyz``, and a value of one ``privacy.exchange = "xyz"``. A kind of message or of
 request is called ``Xyz``, and a field in one, or in an entry of the log, ``Stored.xyz`` or ``Opening.sealed.xyz``.
 """
 
+HANDSHAKE = frozenset({"UpgradeWanted", "UpgradeSigned"})
+"""The messages that lead to a ``ProtocolUpgrade``, and so are sent before it."""
+
 T = TypeVar("T", bound=Struct)
 
 
-def news_in(asked: Study | Request) -> Mapping[str, int]:
+def news_in(asked: Study | Request | Change) -> Mapping[str, int]:
     """Return the entries of ``NEW`` that a study or a request uses."""
+    asked = asked.study if isinstance(asked, StartStudy) else asked
     kind = "" if isinstance(asked, Study) else type(asked).__name__
     return {name: NEW[name] for name in _names(kind, msgspec.to_builtins(asked)) if name in NEW}
 
@@ -45,7 +55,8 @@ def _names(key: str, value: object) -> Iterator[str]:
 
 def is_known(message: Struct, number: int) -> bool:
     """Tell whether nodes with protocol ``number`` know this kind of message."""
-    return NEW.get(type(message).__name__, 1) <= number
+    kind = type(message).__name__
+    return kind in HANDSHAKE or NEW.get(kind, 1) <= number
 
 
 def fitted(thing: T, number: int, place: str = "") -> T:
@@ -62,6 +73,6 @@ def fitted(thing: T, number: int, place: str = "") -> T:
         value, inner = getattr(thing, name), f"{place or type(thing).__name__}.{name}"
         if NEW.get(inner, 1) > number:
             changes[name] = UNSET
-        elif isinstance(value, Struct) and not isinstance(value, Request):
+        elif isinstance(value, Struct) and not isinstance(value, Request | Change):
             changes[name] = fitted(value, number, inner)
     return msgspec.structs.replace(thing, **changes)

@@ -19,6 +19,11 @@ def quorum(members: int, liars: int) -> int:
     return (members + liars) // 2 + 1
 
 
+def blocking_set(members: int, liars: int) -> int:
+    """Return the size of the smallest set that shares a correct member with every quorum."""
+    return members - quorum(members, liars) + liars + 1
+
+
 def reached(values: Sequence[Number], needed: int) -> Number:
     """Return the largest value that ``needed`` of ``values`` have reached."""
     return sorted(values, reverse=True)[needed - 1]

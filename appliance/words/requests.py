@@ -6,9 +6,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.words.errors import RemoteError
-from appliance.words.ids import Digest, NodeName, RequestId, StudyName, Version
+from appliance.words.ids import Digest, NodeName, RequestId, StudyName, Term, Version
 from appliance.words.models import WallTime
-from appliance.words.settings import Host, Port
+from appliance.words.settings import Host, Member, Port
 from appliance.words.studies import FirstModel, Study
 
 Why = Annotated[str, Meta(max_length=300)]
@@ -51,8 +51,44 @@ class RemoveMember(_Request, frozen=True, omit_defaults=True):
     wanted: bool = True
 
 
-Change = StartStudy | Decide | Steer | RemoveMember
-"""What is committed in the name of a site."""
+class AddMember(_Request, frozen=True):
+    """Let a node join."""
+
+    node: NodeName
+    host: Host
+    mesh_port: Port = 7000
+    consensus_port: Port = 7001
+
+    @property
+    def member(self) -> Member:
+        """Where the node is reached."""
+        return Member(self.host, self.mesh_port, self.consensus_port)
+
+
+class Promote(_Request, frozen=True):
+    """A learner asks to become a voter. Its signature shows that the node exists."""
+
+
+class AuthorizeRollback(_Request, frozen=True):
+    """A member allows the rollback with the id ``request``. ``study``: the study's digest."""
+
+    request: RequestId
+    study: Digest
+    version: Version
+
+
+ProtocolNumber = Annotated[int, Meta(ge=1, le=1000)]
+
+
+class AcceptProtocol(_Request, frozen=True):
+    """A member knows a protocol. It is valid for one term, because the member may go back to an earlier release."""
+
+    protocol: ProtocolNumber
+    term: Term
+
+
+Change = StartStudy | Decide | Steer | RemoveMember | AddMember | Promote | AuthorizeRollback | AcceptProtocol
+"""What a site signs."""
 
 
 class Demand(Struct, frozen=True, forbid_unknown_fields=True):
@@ -94,6 +130,17 @@ def read_demand(demanded: Demanded) -> Demand:
         raise RemoteError("a demand that can't be read") from None
 
 
+class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+    """The entry from which a protocol's rules and formats apply. It is irreversible.
+
+    Attributes:
+        signatures: each member's ``AcceptProtocol``; empty in a cluster that is founded with this protocol.
+    """
+
+    protocol: ProtocolNumber
+    signatures: Annotated[dict[NodeName, Demanded], Meta(max_length=1000)]
+
+
 class Committed(Struct, frozen=True, forbid_unknown_fields=True, tag=True, omit_defaults=True):
     """A committed change. Version 0.1 wrote changes into the log in this form, without a signature.
 
@@ -130,17 +177,12 @@ class RollBack(_Request, frozen=True):
     version: Version
 
 
-class AddMember(_Request, frozen=True):
-    """Let a node join."""
-
-    node: NodeName
-    host: Host
-    mesh_port: Port = 7000
-    consensus_port: Port = 7001
-
-
 class Guard(_Request, frozen=True):
     """Make the cluster withstand members that lie, for ever; from then on, more members must agree."""
 
 
-Request = StartStudy | Decide | Steer | RollBack | AddMember | RemoveMember | Guard
+class Finalize(_Request, frozen=True):
+    """Commit this release's protocol. All members must sign it, and none can go back to an earlier release then."""
+
+
+Request = StartStudy | Decide | Steer | RollBack | AddMember | RemoveMember | Guard | Finalize

@@ -35,17 +35,29 @@ class Member(Section, frozen=True):
     mesh_port: Port = 7000
     consensus_port: Port = 7001
 
+    @property
+    def place(self) -> str:
+        """The address as the log has it."""
+        return f"{self.host} {self.mesh_port} {self.consensus_port}"
+
 
 class Cluster(Section, frozen=True):
     """The whole cluster, this node included; the same on every node when it begins.
 
     Attributes:
         join: this node is new in a cluster that is there already, and waits until its leader lets it in.
+        protocol: the protocol whose rules a new cluster has from its start. A running cluster's is in its log.
     """
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
     members: dict[NodeName, Member]
     join: bool = False
+    protocol: Literal[1, 2] = 1
+
+    @property
+    def founding_protocol(self) -> int:
+        """``protocol``, if this node is a founder."""
+        return 1 if self.join else self.protocol
 
 
 class Identity(Section, frozen=True):

@@ -26,6 +26,7 @@ LAYER = {
     "aggregation": CORE,
     "exchange.envelopes.format": CORE,
     "exchange.envelopes.padding": CORE,
+    "validation": EXCHANGE,
     "exchange.gathering": EXCHANGE,
     "exchange.sealed.actions": EXCHANGE,
     "exchange.sealed.gathering": EXCHANGE,

@@ -10,6 +10,7 @@ import pytest
 
 from appliance.words.ids import NodeName
 from appliance.words.settings import Consensus, Rounds
+from tests.unit.raft.bench import waiting_for
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 
@@ -182,12 +183,12 @@ async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_l
             cluster[leader].resign()
             await cluster.run(3)
         rafts = [cluster[name]._shells.consensus._raft for name in others]  # type: ignore[attr-defined]
-        ready = [raft._is_ready for raft in rafts]
+        ready = [raft._validate for raft in rafts]
         for raft in rafts:  # they hold what the leader proposes, and have yet to sign for it
-            raft._is_ready = lambda entry: entry.kind != "data"
+            raft._validate = waiting_for(lambda entry: entry.kind == "data")
         await cluster.until(lambda: all(raft.log.entries(raft.log.commit + 1, raft.log.last_index) for raft in rafts))
         cluster.kill(first)
-        for raft, is_ready in zip(rafts, ready, strict=True):
-            raft._is_ready = is_ready
+        for raft, validate in zip(rafts, ready, strict=True):
+            raft._validate = validate
         cluster.start(away)
         await cluster.advances(2)

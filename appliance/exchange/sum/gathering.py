@@ -12,6 +12,7 @@ from appliance.rounds.transfer import Transfer
 from appliance.words.ids import Monotonic, NodeName
 from appliance.words.locked_sums import Roster, SumHeld, SumStuck
 from appliance.words.models import SampleTotal
+from appliance.words.quorum import blocking_set
 from appliance.words.sites import Absence, listed, still_training
 
 PATIENCE_S = 6.0
@@ -168,7 +169,8 @@ class SummedGathering:
     @property
     def _helpers_needed(self) -> int:
         electorate = self._chair.electorate
-        return self._agenda.study.privacy.threshold(len(electorate.members), electorate.liars)
+        size = len(electorate.members), electorate.liars
+        return max(self._agenda.study.privacy.threshold(*size), blocking_set(*size))
 
     def _last_call(self, round_: Attendance) -> float:
         whole_s = round_.deadline - round_.opened_at

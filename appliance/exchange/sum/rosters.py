@@ -41,8 +41,8 @@ def problems_with(roster: Roster, here: Here) -> Iterator[str]:
         yield "the updates of other sites were added up on this model before"
     if roster.voters != tuple(sorted(here.voters)):
         yield "it names other members than this node knows"
-    if not members <= holders <= here.voters or here.node not in holders:
-        yield "its members hold no shares, or this node does not"
+    if not members <= holders <= here.voters:
+        yield "its members hold no shares, or its share holders are no voters"
     if any(names != tuple(sorted(set(names))) for names in (roster.members, roster.holders)):
         yield "its names are not in order"
     needed = found.study.updates_needed(len(here.voters))

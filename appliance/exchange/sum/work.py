@@ -5,7 +5,6 @@ and of the site's counts or sums; then the weights' changes.
 """
 
 import logging
-import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -38,7 +37,7 @@ from appliance.words.errors import ApplianceError, OperatorError, RemoteError
 from appliance.words.ids import Digest, NodeName
 from appliance.words.locked_sums import Unlock
 from appliance.words.messages import Announcement, Sealed, encode
-from appliance.words.models import MOST_SAMPLES, GlobalModel, LockedSum, Metrics, SampleTotal
+from appliance.words.models import MOST_SAMPLES, LockedSum, Metrics, SampleTotal
 
 AT_ONCE = 64 * 1024
 """Numbers at once: all streams' parts stay in the processor's cache."""
@@ -67,15 +66,6 @@ class Opened:
     digest: Digest
     samples: SampleTotal
     judged: Metrics | None
-
-    def matches(self, model: GlobalModel) -> bool:
-        """Tell whether a lineage's entry is what was in the sum. The metrics' last digits may differ by machine."""
-        mine, told = self.judged, model.judged
-        if (self.digest, self.samples) != (model.digest, model.samples) or mine is None or told is None:
-            return (self.digest, self.samples, mine) == (model.digest, model.samples, told)
-        return mine.samples == told.samples and all(
-            map(math.isclose, (mine.accuracy, mine.loss), (told.accuracy, told.loss))
-        )
 
 
 class SpoiltSumError(ApplianceError):

@@ -96,6 +96,8 @@ class SumsLeading:
         if self._locks:
             self._send_locks()
             return
+        if not unlock.shares:
+            return  # it holds none, and waits for the result
 
         def taken(_: None) -> None:
             found = opening.locks()

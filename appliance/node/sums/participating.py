@@ -21,11 +21,12 @@ from appliance.node.shells import Shells
 from appliance.rounds.agenda import Agenda
 from appliance.rounds.retry import Retry
 from appliance.storage.checked import Absent
+from appliance.validation.context import Unmasked
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName, Term
 from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken
 from appliance.words.messages import Sealed
-from appliance.words.models import GlobalModel, LockedSum
+from appliance.words.models import LockedSum
 
 STUCK_AFTER = 2
 """Questions to a member without an answer; then the leader is told."""
@@ -48,6 +49,7 @@ class SumsParticipating:
         self._errands = errands
         self._carry_out = carry_out
         self._agreement: Agreement | None = None
+        self._cohort: Roster | None = None
         self._latest: tuple[Term, int] = 0, 0
         self._early: dict[NodeName, SumKey] = {}
         self._ask = Retry(first_s=1.0, most_s=10.0)
@@ -57,8 +59,6 @@ class SumsParticipating:
         self._unlock = Retry(first_s=1.0, most_s=10.0)
         self._secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._opening: bytes = b""
-        self._is_out_of: bytes = b""
-        """This node can't help to open this sum: what it held is lost."""
         self.opened: tuple[LockedSum, Opened | SpoiltSumError] | None = None
         """The newest sum that this node has opened, and what was in it."""
 
@@ -68,7 +68,7 @@ class SumsParticipating:
         """The leader names the sites whose updates are to be summed, again and again."""
         if (roster.leader, roster.term) != (self._core.leader, self._core.term):
             return
-        if self._agreement is not None and self._agreement.id == roster.id:
+        if self._cohort == roster:
             return
         problem = self._core.problem_with(roster)
         if problem is None and (roster.term, roster.attempt) <= self._latest:
@@ -77,11 +77,14 @@ class SumsParticipating:
             if problem:
                 self._errands.refused("the leader's roster", problem)
             return
+        self._cohort, self._latest = roster, (roster.term, roster.attempt)
+        if self._core.node not in roster.holders:
+            self._agreement = self._masked = None
+            return
         found = self._core.studies.by_name[roster.study]
         liars = self._core.aggregator.electorate.liars
         threshold = found.study.privacy.threshold(len(roster.voters), liars)
         self._agreement = Agreement(self._core.node, roster, threshold, self._shells.random)
-        self._latest = roster.term, roster.attempt
         self._masked, self._is_kept = None, False
         for retry in (self._ask, self._hand_in):
             retry.reset()
@@ -205,14 +208,14 @@ class SumsParticipating:
         if len(self._secrets) > SECRETS_HELD:
             self._secrets.popitem(last=False)
 
-        def seal() -> Sealed | None:
+        def seal() -> Sealed:
             held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
-            return None if held is None else self._work.seal_unlock(held, secret, announcement)
+            # A node without shares still needs the seeds, because it signs only a model that it has computed.
+            held = held or RosterPart(locked.roster, locked.round, b"", ())
+            return self._work.seal_unlock(held, secret, announcement)
 
-        def sealed(envelope: Sealed | None) -> None:
-            if envelope is None:
-                self._is_out_of = locked.roster
-            elif self._core.leader is not None:
+        def sealed(envelope: Sealed) -> None:
+            if self._core.leader is not None:
                 self._shells.mesh.send(self._core.leader, envelope)
 
         self._errands.aside(seal, sealed)
@@ -266,25 +269,23 @@ class SumsParticipating:
 
         self._errands.aside(check_and_open, done, failed)
 
-    def agrees(self, entry: LockedSum | GlobalModel) -> bool:
-        """Say whether a leader's proposal about a sum is what this node knows itself.
+    @property
+    def verified_cohort(self) -> Roster | None:
+        """As ``Observations.cohort``."""
+        cohort, agreement = self._cohort, self._agreement
+        if cohort is None or self._core.node not in cohort.holders:
+            return cohort
+        return cohort if agreement is not None and agreement.is_ready else None
 
-        This node signs nothing else, so no leader can commit another model than the one that a quorum calculated.
-        """
-        if isinstance(entry, LockedSum):
-            agreement = self._agreement
-            if agreement is None or agreement.id != entry.roster:
-                return True  # it has heard of no such roster, or forgot it in a restart
-            return (agreement.roster.members, agreement.roster.holders) == (entry.members, entry.holders)
-        locked = self._core.studies.locked
-        if not entry.roster:
-            return True
-        if locked is None or locked.roster != entry.roster:
-            return False  # this node has yet to hear that it is committed
-        if self._core.node not in locked.holders or self._is_out_of == locked.roster:
-            return True
-        opened = self.opened[1] if self.opened is not None and self.opened[0].roster == locked.roster else None
-        return isinstance(opened, Opened) and opened.matches(entry)
+    @property
+    def unmasked(self) -> Unmasked | None:
+        """As ``Observations.unmasked``."""
+        if self.opened is None:
+            return None
+        locked, result = self.opened
+        if isinstance(result, SpoiltSumError):
+            return Unmasked(locked.roster, None)
+        return Unmasked(locked.roster, result.digest, result.samples, result.judged)
 
     def _has_opened(self, locked: LockedSum) -> bool:
         return self.opened is not None and self.opened[0].roster == locked.roster

@@ -23,6 +23,7 @@ from appliance.words.settings import Cluster, Consensus, Member
 from tests.plain_lanes import PlainLanes
 from tests.ports import free_ports
 from tests.simulation.raft.keys import VirtualKeys
+from tests.unit.raft.bench import waiting_for
 
 PATIENT = Consensus(election_timeout_s=1.5)
 """All nodes share one process. With the default, a busy machine would cause elections that no test asked for."""
@@ -136,8 +137,8 @@ class Node:
     def accepts(self, data: bytes) -> bool:
         return data not in self.refused
 
-    def is_ready(self, entry: Entry) -> bool:
-        return entry.data not in self.lacking
+    def validate(self, proposal):
+        return waiting_for(lambda entry: entry.data in self.lacking)(proposal)
 
     def snapshot(self) -> bytes:
         return msgspec.msgpack.encode(self.data)

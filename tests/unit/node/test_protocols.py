@@ -1,6 +1,5 @@
 """Something new waits for the member with the oldest version, and whoever asks for it is told which one that is."""
 
-import random
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, cast
@@ -62,17 +61,8 @@ def test_who_is_too_old_is_named(found: Protocols, sentence: str) -> None:
     found.check(Study("s"))
 
 
-@pytest.mark.parametrize("seed", range(200))
-def test_all_must_know_it_or_the_log_has_it_already(seed: int) -> None:
-    chance = random.Random(seed)
-    told = {f"node{place}": chance.randint(1, NEWEST) for place in range(chance.randint(0, 5))}
-    silent = [f"silent{place}" for place in range(chance.choice([0, 0, 1, 2]))]
-    committed = chance.choice([1, 1, 2, 3])
-    found = cluster(told, *silent, committed=committed)
-    least = min([NEWEST, *told.values(), *(1 for _ in silent)])
-    assert found.common == max(least, committed)
-    if found.common >= 2:
-        found.check(STUDY)
-    else:
-        with pytest.raises(OperatorError):
-            found.check(STUDY)
+@pytest.mark.parametrize("told", [1, 2, NEWEST])
+def test_only_the_committed_protocol_allows_a_new_key(told: int) -> None:
+    with pytest.raises(OperatorError, match="upgrade it first" if told == 1 else "member finalize"):
+        cluster({"b": told}).check(STUDY)
+    cluster({"b": told}, "silent", committed=2).check(STUDY)

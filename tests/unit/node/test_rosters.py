@@ -1,15 +1,10 @@
 """What an honest member refuses of a leader that wants more than one sum (docs/internals/protocol.md, section 6)."""
 
-import os
-from unittest import mock
-
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from appliance.exchange.sum.work import Opened, SpoiltSumError
 from appliance.node.core import NodeCore
-from appliance.node.sums.participating import SumsParticipating
 from appliance.raft.messages import Entry
 from appliance.rounds.actions import Note, StoreProposed, Tell
 from appliance.rounds.giving import FinishedUpdate
@@ -18,7 +13,7 @@ from appliance.words.errors import RemoteError
 from appliance.words.ids import digest_of
 from appliance.words.locked_sums import Roster
 from appliance.words.messages import Announcement, Opening, Proposed, SealedTerms, Stored
-from appliance.words.models import LockedSum, Metrics
+from appliance.words.models import LockedSum
 from appliance.words.settings import Delivery, Privacy
 from appliance.words.studies import Study
 from tests.unit.node.cores import START, STUDY, commit, follow, new_core
@@ -61,7 +56,7 @@ def test_it_takes_part_in_a_roster_that_follows() -> None:
         ({"voters": (*FIVE, "node9")}, "other members than this node knows"),
         ({"members": ("node0", "node1")}, "too few"),
         ({"holders": FIVE[:2], "members": FIVE[:2]}, "too few"),
-        ({"members": FIVE[1:], "holders": FIVE[1:]}, "this node does not"),
+        ({"holders": (*FIVE, "node9")}, "are no voters"),
         ({"holders": FIVE[:3]}, "hold no shares"),
         ({"members": ("node1", "node0", "node2")}, "not in order"),
         ({"members": ("node0", "node0", "node0")}, "not in order"),
@@ -134,36 +129,6 @@ def test_it_vouches_for_no_other_model_than_its_own() -> None:
     assert not any(isinstance(action, Tell) for action in lie)
     truth = core.leader_said(Proposed("c", "node1", 1, 1, 1, own, "opened"), START, with_body=False)
     assert Tell("node1", Stored(1, 1, own)) in truth
-
-
-def test_it_signs_for_no_other_model_than_its_own() -> None:
-    core = member()
-    sums = SumsParticipating(core, mock.Mock(), mock.Mock(), carry_out=mock.Mock(), opened_one=mock.Mock())
-    own = model(1, roster=ROSTER.id)
-    assert not sums.agrees(own), "it has yet to hear that the sum is committed"
-    lock(core)
-    assert not sums.agrees(own), "and to open it"
-    sums.opened = LOCKED, Opened(own.digest, own.samples, None)
-    assert sums.agrees(own)
-    for lie in (
-        replace(own, digest=model(7).digest),
-        replace(own, samples=7),
-        replace(own, judged=Metrics(1.0, 0.1, 9)),
-    ):
-        assert not sums.agrees(lie)
-    sums.opened = LOCKED, SpoiltSumError("noise")
-    assert not sums.agrees(own)
-    assert sums.agrees(replace(own, roster=b"", rolled_back_to=0, updates=0)), "then the round ends with its base"
-
-
-def test_a_sum_names_those_who_are_in_it() -> None:
-    core = member()
-    core.leader, core.term = ROSTER.leader, ROSTER.term
-    shells = mock.Mock(random=os.urandom, clock=lambda: START)
-    sums = SumsParticipating(core, shells, mock.Mock(), carry_out=mock.Mock(), opened_one=mock.Mock())
-    sums.heard(ROSTER)
-    assert sums.agrees(LOCKED)
-    assert not sums.agrees(replace(LOCKED, members=FIVE[1:]))
 
 
 def test_two_sums_on_one_model_have_the_updates_of_the_same_sites() -> None:

@@ -23,6 +23,7 @@ from appliance.raft.messages import (
     RequestVoteReply,
 )
 from appliance.raft.proof import content_of
+from appliance.raft.proposal import Objection
 from appliance.raft.ready import Role, RoleChange
 from appliance.raft.snapshot import KeptLog, Snapshot
 from appliance.words.errors import RemoteError
@@ -310,3 +311,8 @@ class Bench:
             self.nodes[name].tick(self.now)
             self.settle()
         self.now = Monotonic(end)
+
+
+def waiting_for(is_unverified):
+    """Return a validator that can't verify some entries, and signs all others."""
+    return lambda proposal: next((Objection(e.index, "", False) for e in proposal.entries if is_unverified(e)), None)

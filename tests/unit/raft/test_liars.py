@@ -33,6 +33,7 @@ from tests.simulation.raft.invariants import Witness
 from tests.simulation.raft.keys import VirtualKeys
 from tests.simulation.raft.liars import UNREADABLE, accepts
 from tests.simulation.raft.world import World
+from tests.unit.raft.bench import waiting_for
 
 LIAR = VirtualKeys("e")
 KEY = membership.of("abcde").key
@@ -154,7 +155,7 @@ def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
     """Such as a model that nobody has, or only some: the quorum needs all four honest nodes."""
     cluster = Cluster()
     for name in lacking:
-        cluster.nodes[name]._is_ready = lambda entry: entry.data != b"a model"
+        cluster.nodes[name]._validate = waiting_for(lambda entry: entry.data == b"a model")
     cluster.elect_liar()
     cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
     assert {raft.log.last_index for raft in cluster.nodes.values()} == {2}

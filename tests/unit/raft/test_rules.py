@@ -40,6 +40,7 @@ from tests.unit.raft.bench import (
     members,
     request,
     signed,
+    waiting_for,
 )
 from tests.unit.raft.test_counter_examples import Lasting, first
 from tests.unit.raft.test_elections import LATE, follower_with_proof, granted
@@ -156,7 +157,7 @@ def test_nobody_signs_for_a_leader_whose_log_lacks_what_its_voters_named(mark: M
 
 def test_nobody_signs_before_it_has_what_an_entry_names() -> None:
     raft = core("b", 3)
-    raft._is_ready = lambda entry: entry.kind != "data"
+    raft._validate = waiting_for(lambda entry: entry.kind == "data")
     follow(raft, "a", 1)
     raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
     raft.step("a", appended(raft, Entry(2, 1, "data", b"a model"), after=1), T0)
@@ -166,7 +167,7 @@ def test_nobody_signs_before_it_has_what_an_entry_names() -> None:
 def test_nobody_needs_what_entries_of_version_0_1_name() -> None:
     """Its models may be gone, and no leader can supply them before it has committed something."""
     raft = core("b", 3)
-    raft._is_ready = lambda entry: entry.kind != "data"
+    raft._validate = waiting_for(lambda entry: entry.kind == "data")
     follow(raft, "a", 2)
     raft.step("a", appended(raft, Entry(1, 1, "data", b"a model"), Entry(2, 2, "leads", b"a")), T0)
     assert signs(raft) == [2]

@@ -1,0 +1,49 @@
+"""What consensus shows to the validator before this node signs or proposes entries."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from appliance.raft.log import Log
+from appliance.raft.membership import Membership
+from appliance.raft.messages import Entry, Index
+from appliance.words.ids import NodeName, Term
+
+
+@dataclass(frozen=True, slots=True)
+class Proposal:
+    """Entries that a leader wants signed, and their position in the log.
+
+    Attributes:
+        membership: the latest one before ``entries``, committed or not.
+        is_bootstrap: ``membership`` is from this node's configuration, because the log has none yet.
+        unapplied: the entries between the application's state and ``entries``. They need no validation.
+    """
+
+    term: Term
+    leader: NodeName
+    membership: Membership
+    is_bootstrap: bool
+    unapplied: Sequence[Entry]
+    entries: Sequence[Entry]
+
+    @classmethod
+    def after(cls, log: Log, index: Index, entries: Sequence[Entry], term: Term, leader: NodeName) -> "Proposal":
+        """Return the proposal of entries that follow an index of the log."""
+        unapplied = log.entries(log.applied + 1, index)
+        return cls(term, leader, log.membership_at(index), log.is_bootstrap_at(index), unapplied, entries)
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """Why this node does not sign an entry.
+
+    Attributes:
+        is_invalid: no correct leader proposes the entry. Otherwise this node can't verify it yet.
+    """
+
+    index: Index
+    reason: str
+    is_invalid: bool
+
+
+Validate = Callable[[Proposal], Objection | None]

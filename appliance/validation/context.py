@@ -1,0 +1,70 @@
+"""What the rules compare an entry with: the log before it, and this node's own observations."""
+
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+
+from appliance.raft.membership import Membership
+from appliance.rounds.giving import FinishedUpdate
+from appliance.rounds.studies import Studies
+from appliance.words.ids import Digest, NodeName, Term
+from appliance.words.locked_sums import Roster
+from appliance.words.models import Metrics, SampleTotal
+from appliance.words.requests import Demanded
+
+
+@dataclass(frozen=True, slots=True)
+class Unmasked:
+    """This node's own result for a committed masked sum.
+
+    Attributes:
+        cohort: the id of the sum's ``Roster``.
+        digest: of the model; None if the sum is invalid.
+        metrics: of the round's base model.
+    """
+
+    cohort: bytes
+    digest: Digest | None
+    samples: SampleTotal = 0
+    metrics: Metrics | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Observations:
+    """What this node knows without the leader's word.
+
+    Attributes:
+        is_signed: verifies a request's certificate and signature.
+        founding_protocol: the protocol with which this node's configuration founds a cluster.
+        stored: the models and masked sums on this node's disk.
+        live: the peers from which an authenticated message came recently.
+        cohort: the latest one that this node has verified. As a share holder, it also has its shares.
+        update: this site's pending update.
+        waited_s: since this node applied the latest model or masked sum.
+    """
+
+    node: NodeName
+    is_signed: Callable[[Demanded], bool]
+    founding_protocol: int = 1
+    stored: Container[Digest] = frozenset()
+    live: Container[NodeName] = frozenset()
+    cohort: Roster | None = None
+    unmasked: Unmasked | None = None
+    update: FinishedUpdate | None = None
+    waited_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The state after all earlier entries, committed or not, and who proposes the next one."""
+
+    term: Term
+    leader: NodeName
+    membership: Membership
+    is_bootstrap: bool
+    studies: Studies
+    local: Observations
+
+    @property
+    def is_founding(self) -> bool:
+        """Whether the cluster was founded with a protocol that its log does not state yet."""
+        return self.studies.awaits_protocol(self.local.founding_protocol)

@@ -1,0 +1,49 @@
+"""The legal transitions of the membership."""
+
+from collections.abc import Collection
+
+from appliance.raft.membership import Membership
+from appliance.validation.context import Context
+from appliance.validation.rules import require, wait_for
+from appliance.words.ids import NodeName
+from appliance.words.protocol import SIGNED_CHANGES
+
+
+def validate_membership(new: Membership, context: Context) -> None:
+    """Accept the first membership, or one addition, promotion or removal, or the switch to BFT mode."""
+    old, authorized = context.membership, context.studies.authorized
+    if context.is_bootstrap:
+        # Sites may reach a founder at different addresses, and each node's own configuration has precedence.
+        require(new.key == old.key and not new.learners, "the first members are not those of cluster.members")
+        return
+    require(not context.is_founding, "the cluster's protocol must be committed first")
+    is_signed = context.studies.protocol >= SIGNED_CHANGES
+    if added := new.names - old.names:
+        node = min(added)
+        expected = Membership(old.voters, {**old.learners, node: new.place(node)}, old.guarded)
+        require(not is_signed or authorized.additions.get(node) == new.place(node), f"no member asked to add {node}")
+    elif removed := old.names - new.names:
+        node = min(removed)
+        expected = Membership(_without(old.voters, node), _without(old.learners, node), old.guarded)
+        asked_by = context.studies.removals.get(node, ())
+        require(may_remove(node, asked_by, old), f"too few members asked to remove {node}")
+    elif promoted := new.voters.keys() & old.learners.keys():
+        node = min(promoted)
+        expected = old.promoted(node)
+        require(not is_signed or node in authorized.promotions, f"{node} has not asked to become a voter")
+        is_seen = node == context.local.node or node in context.local.live
+        wait_for(is_signed or is_seen, f"this node does not hear {node}, which is to become a voter")
+    else:
+        require(not old.guarded, "it changes no member")
+        expected = Membership(old.voters, old.learners, True)
+    require(new == expected, "it is not one addition, promotion or removal")
+
+
+def may_remove(node: NodeName, asked_by: Collection[NodeName], membership: Membership) -> bool:
+    """Tell whether a member may be removed: it asked itself, or f + 1 voters did. For a learner, one voter suffices."""
+    voters = membership.voters.keys() & set(asked_by)
+    return node in asked_by or len(voters) > (membership.liars if node in membership.voters else 0)
+
+
+def _without(places: dict[NodeName, str], node: NodeName) -> dict[NodeName, str]:
+    return {name: place for name, place in places.items() if name != node}

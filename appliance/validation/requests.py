@@ -1,0 +1,36 @@
+"""Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
+
+from appliance.validation.context import Context
+from appliance.validation.rules import require
+from appliance.words.protocol import PROTOCOL, news_in
+from appliance.words.requests import AcceptProtocol, Demanded, Promote, ProtocolUpgrade, read_demand
+
+
+def validate_request(signed: Demanded, context: Context) -> None:
+    """Accept a member's signed request, once."""
+    require(context.local.is_signed(signed), "the site that asks has not signed this")
+    request = read_demand(signed)
+    require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
+    require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
+    needs = max(news_in(request.change).values(), default=1)
+    require(needs <= context.studies.protocol, f"it needs protocol {needs}; see p2pfl-node member finalize --help")
+    require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
+    is_learner = request.by in context.membership.learners
+    require(is_learner or not isinstance(request.change, Promote), f"{request.by} is not a learner")
+
+
+def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
+    """Accept a later protocol if all members have signed it in this term, or the cluster is founded with it."""
+    require(context.studies.protocol < upgrade.protocol <= PROTOCOL, "it is no later protocol that this node knows")
+    if context.is_founding and not upgrade.signatures:
+        require(upgrade.protocol == context.local.founding_protocol, "it is not the protocol of cluster.protocol")
+        return
+    require(
+        upgrade.signatures.keys() == context.membership.names,
+        "not all members have signed the protocol; in a new cluster, give all nodes the same cluster.protocol",
+    )
+    for node, signed in upgrade.signatures.items():
+        require(context.local.is_signed(signed), f"the signature of {node} is not valid")
+        request = read_demand(signed)
+        expected = node, AcceptProtocol(upgrade.protocol, context.term)
+        require((request.by, request.change) == expected, f"{node} has not signed this protocol in this term")

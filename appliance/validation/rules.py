@@ -1,0 +1,21 @@
+"""The two ways in which a rule can fail."""
+
+
+class InvalidEntryError(Exception):
+    """No correct leader proposes this entry."""
+
+
+class UnverifiedEntryError(Exception):
+    """The entry may be valid, but this node lacks what it needs to verify that."""
+
+
+def require(condition: object, reason: str) -> None:
+    """Reject the entry unless the condition holds."""
+    if not condition:
+        raise InvalidEntryError(reason)
+
+
+def wait_for(condition: object, reason: str) -> None:
+    """Withhold this node's signature until the condition holds."""
+    if not condition:
+        raise UnverifiedEntryError(reason)
