@@ -1,5 +1,6 @@
 """``p2pfl-node evidence``: writes a file that shows an auditor how a study's models came about."""
 
+import shlex
 from pathlib import Path
 
 import click
@@ -18,19 +19,42 @@ from appliance.words.ids import StudyName
 @click.argument("study")
 @click.option("--out", type=click.Path(path_type=Path), help="The file; without it, STUDY-evidence.json.")
 @click.option("--force", is_flag=True, help="Overwrite what is there.")
-def evidence(file: Path, study: StudyName, out: Path | None, *, force: bool) -> None:
+@click.option(
+    "--founders",
+    multiple=True,
+    metavar="A,B,C",
+    help="Verify the file from these founding members on; repeat it for each recovery.",
+)
+@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The authority's revoked.pem.")
+@click.option("--allow-majority", is_flag=True, help="For a cluster that version 0.1 founded.")
+def evidence(
+    *,
+    file: Path,
+    study: StudyName,
+    out: Path | None,
+    force: bool,
+    founders: tuple[str, ...],
+    revoked: tuple[Path, ...],
+    allow_majority: bool,
+) -> None:
     """Write a file that shows who approved STUDY, and which members have signed each version.
 
-    Anybody can check it years later, without this cluster.
+    Anybody can check it years later, without this cluster, given the authority's certificate and the founding members.
     """
+    if not founders and (revoked or allow_majority):
+        raise click.UsageError("--revoked and --allow-majority need --founders")
+    root = check.Root([check.names_in(each) for each in founders], revoked, allow_majority) if founders else None
     path = out or Path(f"{study}-evidence.json")
     if path.exists() and not force:
         raise OperatorError(f"{path} is there already; give --force to overwrite it")
     config = load(file)
     write_atomically(path, NodeApi(config.state).evidence(study), 0o644, may_replace=force)
-    click.echo(f"{path} can be checked anywhere: python {check.__file__} {path} {config.identity.ca}")
+    options = [f"--founders={each}" for each in founders] + [f"--revoked={each}" for each in revoked]
+    options += ["--allow-majority"] * allow_majority
+    command = shlex.join(["python", check.__file__, str(path), str(config.identity.ca), *options])
+    click.echo(f"{path} can be checked anywhere: {command}")
     try:
-        for line in check.check(path, config.identity.ca, []):
+        for line in check.check(path, config.identity.ca, [], root=root):
             click.echo(line)
     except check.WrongError as error:
         raise OperatorError(f"{path} does not show everything: {error}") from None

@@ -11,11 +11,11 @@ from appliance.raft.beginning import TERMS
 from appliance.raft.chain import digest_of
 from appliance.raft.durable import Roll
 from appliance.raft.membership import encode_membership
-from appliance.raft.messages import Entry, Hash, Mark, Proof
+from appliance.raft.messages import Entry, Hash, Index, Mark, Proof
 from appliance.raft.proof import content_of
-from appliance.words.ids import NodeName
+from appliance.words.ids import NodeName, RequestId
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Decide, Demanded, StartStudy, read_demand
+from appliance.words.requests import Decide, Demand, Demanded, StartStudy, read_demand
 from appliance.words.studies import Study
 
 FORMAT = "p2pfl-node evidence 1"
@@ -29,6 +29,7 @@ def evidence_of(
     kept: Found,
     certificates: Iterable[bytes],
     cluster: str,
+    started: tuple[NodeName, float],
 ) -> bytes:
     """Return the file's content (JSON).
 
@@ -37,9 +38,12 @@ def evidence_of(
         sites: the sites that have approved (True) or refused the study.
         kept: from the ``EvidenceStore``. Entries about other studies get into the file only as hashes.
         certificates: all certificates that the node knows (DER).
+        started: by which site the study was started, and when. A deleted study may have had the same settings.
     """
     models = {_place(model): model for model in lineage}
-    undecided = dict(sites)
+    start = _find_start(kept, study, started)
+    decided: dict[NodeName, bool] = {}
+    requests: set[RequestId] = set()
     signed: set[tuple[int, bool]] = set()
     histories: list[Roll] = []
     steps = []
@@ -49,16 +53,21 @@ def evidence_of(
         histories[-1] = roll
         shown = []
         for entry in stretch.entries:
-            found = said(entry)
-            if isinstance(found, GlobalModel) and models.get(_place(found)) == found:
-                signed.add(_place(found))
-            elif isinstance(found, Demanded) and _is_about(found, study):
-                undecided.pop(read_demand(found).by, None)
-            else:
-                found = None
-            shown.append(digest_of(entry) if found is None else entry)
+            found, is_shown = said(entry), False
+            # Nodes ignore an entry that is committed a second time, so it is not shown.
+            if isinstance(found, GlobalModel):
+                is_shown = entry.index > start and models.get(_place(found)) == found and _place(found) not in signed
+                if is_shown:
+                    signed.add(_place(found))
+            elif isinstance(found, Demanded) and (demand := read_demand(found)).request not in requests:
+                requests.add(demand.request)
+                is_shown = entry.index == start or (entry.index > start and _is_decision(demand, study))
+                if is_shown:
+                    decided[demand.by] = not isinstance(demand.change, Decide) or demand.change.approves
+            shown.append(entry if is_shown else digest_of(entry))
         if any(isinstance(each, Entry) for each in shown):
             steps.append({"history": len(histories) - 1, **_step(stretch.before, shown, stretch.proof)})
+    undecided = {site: approves for site, approves in sites.items() if decided.get(site) != approves}
     text = msgspec.json.encode(study, order="sorted")
     content = {
         "format": FORMAT,
@@ -96,13 +105,21 @@ def _place(model: GlobalModel) -> tuple[int, bool]:
     return model.version, model.is_tally
 
 
-def _is_about(demanded: Demanded, study: Study) -> bool:
-    match read_demand(demanded).change:
-        case StartStudy(study=started):
-            return started == study
-        case Decide(digest=digest):
-            return digest == study.digest
-    return False
+def _find_start(kept: Found, study: Study, started: tuple[NodeName, float]) -> Index:
+    """Return the index of the request that started the study; 0 if this node does not have it."""
+    for _, stretch in kept.stretches:
+        for entry in stretch.entries:
+            if isinstance(found := said(entry), Demanded):
+                demand = read_demand(found)
+                is_start = isinstance(demand.change, StartStudy) and demand.change.study == study
+                if is_start and (demand.by, found.at) == started:
+                    return entry.index
+    return 0
+
+
+def _is_decision(demand: Demand, study: Study) -> bool:
+    change = demand.change
+    return isinstance(change, Decide) and (change.study, change.digest) == (study.name, study.digest)
 
 
 def _history(roll: Roll) -> dict[str, Any]:

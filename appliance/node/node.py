@@ -267,6 +267,7 @@ class RunningNode:
                 kept=self._shells.evidence.read(),
                 certificates=certificates,
                 cluster=self._config.cluster.name,
+                started=(found.by, found.at),
             )
 
         return await asyncio.to_thread(work)

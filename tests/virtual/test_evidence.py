@@ -3,7 +3,9 @@
 import ast
 import hashlib
 import json
+import subprocess
 import sys
+import tarfile
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from pathlib import Path
@@ -12,17 +14,22 @@ from typing import Any
 import msgspec
 import pytest
 
+from appliance.config.cluster import ClusterPlan, create_cluster
 from appliance.evidence import check
 from appliance.raft.contradictions import Contradiction
+from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Claim, Mark, Proof
 from appliance.raft.proof import content_of
-from appliance.words.requests import RemoveMember
+from appliance.words.requests import RemoveMember, Steer
+from appliance.words.settings import Privacy, Rounds
+from tests.releases.stored import HERE
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
-from tests.virtual.operators import ask
+from tests.virtual.operators import ask, ask_first, decide, start, toy_study
 
 Said = dict[str, Any]
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
+ROOT = check.Root([["node0", "node1", "node2", "node3"]])
 
 
 def forged(evidence: dict[str, Any], change: Callable[[Said], Said | None]) -> dict[str, Any]:
@@ -118,14 +125,18 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
 
     file, authority = tmp_path / "evidence.json", tmp_path / "c/node0/tls/ca.pem"
     file.write_bytes(content)
-    study, first, approved, versions, liars, model = check.check(file, authority, [newest])
+    study, first, approved, versions, liars, model, unanchored = check.check(file, authority, [newest])
     assert study.startswith("study toy of the cluster p2pfl: sha256:")
-    assert first.endswith("node0, node1, node2, node3")
+    assert ": node0, node1, node2, node3; node3 leaves at entry " in first
+    assert unanchored.startswith("UNANCHORED")
     assert approved == "approved by: node0, node1, node2, node3"
     last = int(versions.removeprefix("versions 0 to ").split(",")[0])
     assert last >= models[-1].version - 1, "the newest one may still be on its way to the file"
     assert liars == "CONTRADICT THEMSELVES, so they lied, or ran on an old copy of their state: node0, node2"
     assert model.endswith("model.safetensors is version 3")
+
+    assert f"verified: {model}" in check.check(file, authority, [newest], root=ROOT)
+    assert_accepted_by_0_2(tmp_path)
 
     evidence = json.loads(content)
     forgeries = {
@@ -170,6 +181,113 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
         list(check.check(file, authority, [file]))
 
 
+def verify(folder: Path, evidence: Said, root: check.Root | None = ROOT) -> list[str]:
+    (folder / "evidence.json").write_text(json.dumps(evidence))
+    return check.check(folder / "evidence.json", folder / "c/node0/tls/ca.pem", [], root=root)
+
+
+def assert_accepted_by_0_2(folder: Path) -> None:
+    with tarfile.open(HERE / "b8d34436.tar.xz") as archive:
+        archive.extract("clean/exported/check.py", folder, filter="data")
+    command = [sys.executable, "clean/exported/check.py", "evidence.json", "c/node0/tls/ca.pem"]
+    assert b"UNSIGNED" not in subprocess.run(command, cwd=folder, capture_output=True, check=True).stdout
+
+
+def text(content: bytes) -> str:
+    return b64encode(content).decode()
+
+
+@on_virtual_time
+async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=4, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
+        await cluster.reaches(3)
+        await cluster.run(1)
+        true = json.loads(await cluster["node1"].evidence("toy"))
+        sign = cluster["node3"]._shells.signatures.sign
+    alone = Membership({"node3": "x 1 2"}, {}, True)
+
+    def step(index: int, kind: str, data: bytes) -> Said:
+        entry = pack((index, 1, kind, data, None))
+        chain = hashlib.sha256(bytes(32) + hashlib.sha256(entry).digest()).digest()
+        claim = content_of(Claim("sure", alone.key, Mark(1, index, chain)))
+        shown = {"before": {"index": index - 1, "chain": bytes(32).hex()}, "entries": [{"entry": text(entry)}]}
+        return {"history": 0, **shown, "claim": text(claim), "signatures": {"node3": text(sign(claim))}}
+
+    entries = [unpack(b64decode(each["entry"])) for s in true["steps"] for each in s["entries"] if "entry" in each]
+    history: Said = {"first": text(encode_membership(alone)), "changes": []}
+    forgery = {**true, "histories": [history], "steps": [step(each[0], "data", each[3]) for each in entries]}
+    assert verify(tmp_path, true)
+    assert "first members, whom you must know yourself: node3" in verify(tmp_path, forgery, None)
+    with pytest.raises(check.WrongError, match="begins with the voters node3,"):
+        verify(tmp_path, forgery)
+    # A change "at index 0" must not put the true founders into the output.
+    history["changes"] = [step(0, "members", b64decode(true["histories"][0]["first"]))]
+    for root in (ROOT, None):
+        with pytest.raises(check.WrongError):
+            verify(tmp_path, forgery, root)
+
+
+@pytest.mark.parametrize(("name", "why"), [("plain", "is of another study"), ("toy", "budget of epsilon 1,")])
+@on_virtual_time
+async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, why: str) -> None:
+    """No key is needed: one file gives the study and its approvals, another one the versions."""
+    private = Privacy(trusted_sites=True, epsilon=1.0)
+    async with running(tmp_path, nodes=4, privacy=private, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
+        await cluster.reaches(3)
+        await cluster.run(1)
+        first = json.loads(await cluster["node1"].evidence("toy"))
+        await ask(cluster, "node0", Steer("toy", "delete"))
+        await start(cluster, "node0", toy_study(name, last=2))
+        await cluster.reaches(7)
+        await cluster.run(1)
+        second = json.loads(await cluster["node1"].evidence(name))
+    assert verify(tmp_path, first)
+    assert verify(tmp_path, second)
+
+    def only(evidence: Said, kind: str) -> list[Said]:
+        def shown(each: Said) -> Said:
+            content = b64decode(each.get("entry", ""))
+            hide = content and unpack(unpack(content)[3])["type"] != kind
+            return {"hash": hashlib.sha256(content).hexdigest()} if hide else each
+
+        return [{**step, "entries": list(map(shown, step["entries"]))} for step in evidence["steps"]]
+
+    with pytest.raises(check.WrongError, match=why):
+        verify(tmp_path, {**first, "steps": only(first, "Demanded") + only(second, "GlobalModel")})
+
+
+@on_virtual_time
+async def test_approvals_of_a_deleted_study_with_the_same_settings_are_not_exported(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=4, rounds=Rounds(last=1, interval_s=0.0), start=False) as cluster:
+        ask_first(cluster, "node3")
+        cluster.start(*cluster.configs)
+        await cluster.reaches(1)
+        study = toy_study("again")
+        await start(cluster, "node3", study)
+        await ask(cluster, "node3", Steer("again", "delete"))
+        await start(cluster, "node0", study)
+        await cluster.run(1)
+        await decide(cluster, "node1", "again", approves=False)
+        await cluster.run(5)
+        evidence = json.loads(await cluster["node1"].evidence("again"))
+    shown = [b64decode(each["entry"]) for step in evidence["steps"] for each in step["entries"] if "entry" in each]
+    assert sum(b"StartStudy" in each for each in shown) == 1
+    assert verify(tmp_path, evidence)[2:4] == ["verified: approved by: node0, node2", "verified: refused by: node1"]
+    assert_accepted_by_0_2(tmp_path)
+
+
+def test_a_file_without_any_signature_is_refused(tmp_path: Path) -> None:
+    create_cluster(tmp_path / "c", ClusterPlan(nodes=4))
+    nothing: Said = {key: [] for key in ("certificates", "histories", "steps", "contradictions")}
+    evidence = {"format": "p2pfl-node evidence 1", "cluster": "p2pfl", "study": '{"name": "toy"}', **nothing}
+    version = {"version": 0, "digest": "sha256:" + "0" * 64, "base": None, "committed_at": 0}
+    for why, versions in (("UNSIGNED", [version]), ("start of the study is missing", [])):
+        evidence["unsigned"] = {"sites": {}, "versions": versions}
+        assert verify(tmp_path, evidence, None)[-1].startswith("UNANCHORED")
+        with pytest.raises(check.WrongError, match=why):
+            verify(tmp_path, evidence)
+
+
 def entries_of(evidence: dict[str, Any]) -> dict[int, str]:
     """Return the entries that make models, by their versions."""
     shown = [each["entry"] for step in evidence["steps"] for each in step["entries"] if "entry" in each]
@@ -194,7 +312,7 @@ def steps_of(evidence: dict[str, Any], *versions: int | None) -> list[dict[str, 
 
 def test_the_script_is_short_and_needs_only_cryptography() -> None:
     text = Path(check.__file__).read_text()
-    assert len(text.splitlines()) <= 200
+    assert len(text.splitlines()) <= 500
     trees = ast.walk(ast.parse(text))
     names = {name for tree in trees if isinstance(tree, ast.Import) for name in (each.name for each in tree.names)}
     names |= {str(tree.module) for tree in ast.walk(ast.parse(text)) if isinstance(tree, ast.ImportFrom)}

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from appliance.config.config import Config
 from appliance.evidence import check
@@ -117,8 +118,11 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
         evidence.write_bytes(await cluster[first].evidence("toy"))
         model = tmp_path / "model.safetensors"
         model.write_bytes((await cluster[first].model_of(str(committed - 1), "toy"))[1])
-        _, *members, unsigned, _, _, found = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
+        _, *members, unsigned, _, _, found, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
+        members = [each.split(";")[0] for each in members]
         told = "first members, whom you must know yourself: "
         assert members == [f"{told}node0, node1, node2, node3, node4", f"{told}{first}"]
         assert unsigned == "UNSIGNED, so anybody can have changed it: 1 versions, the word of 0 sites"
         assert found == f"{model} is version {committed - 1}, UNSIGNED"
+        with pytest.raises(check.WrongError, match="UNSIGNED"):
+            check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [], root=check.Root([cluster.configs, [first]]))

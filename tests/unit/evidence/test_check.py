@@ -1,0 +1,457 @@
+"""The auditor's script, on 0.2's evidence files and on logs that are written and signed here."""
+
+import json
+import subprocess
+import sys
+import tarfile
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from appliance.cli.main import main
+from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.evidence.check import Root, WrongError, check
+from appliance.mesh.pki.authority import NODE_LIFETIME, Authority, certificate_pem, new_key
+from appliance.mesh.pki.revocations import revoke
+from appliance.operator.client import NodeApi
+from appliance.raft.membership import Membership, of
+from appliance.raft.messages import Claim, Mark
+from appliance.raft.proof import content_of
+from appliance.words.models import GlobalModel
+from appliance.words.requests import Change, Decide, Demand, Demanded, StartStudy, Steer
+from appliance.words.settings import Privacy
+from appliance.words.studies import FirstModel, Study
+from tests.releases.stored import HERE
+
+pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
+FOUR = ["node0", "node1", "node2", "node3"]
+FIVE = [*FOUR, "node4"]
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+STUDY = Study(name="loans")
+SCRIPT = Path(check.__code__.co_filename)
+
+
+def text(content: bytes) -> str:
+    return b64encode(content).decode()
+
+
+def digest(version: int) -> str:
+    return "sha256:" + sha256(bytes([version])).hexdigest()
+
+
+class Log:
+    """Writes evidence with whichever keys a test chooses. By default all voters sign, and everything is valid."""
+
+    def __init__(self, folder: Path, founders: Sequence[str] = FOUR, study: Study = STUDY, *, guarded: bool = True):
+        self.folder, self.founders, self.study, self.now = folder, founders, study, NOW
+        self.authority = Authority.create("c", now=NOW)
+        (folder / "ca.pem").write_bytes(certificate_pem(self.authority.certificate))
+        self.keys = {name: new_key() for name in FIVE}
+        self.issued = {name: self.authority.issue(name, key.public_key(), now=NOW) for name, key in self.keys.items()}
+        self.histories: list[dict[str, Any]] = []
+        self.steps: list[dict[str, Any]] = []
+        self.unsigned: dict[str, Any] = {"sites": {}, "versions": []}
+        self.index = self.versions = 0
+        self.begin(of(founders, guarded=guarded))
+
+    def begin(self, voters: Membership) -> None:
+        self.voters = voters
+        self.histories.append({"first": text(pack(voters)), "changes": []})
+
+    def sign(self, name: str, label: str, content: bytes) -> bytes:
+        return self.keys[name].sign(f"p2pfl-node/{label}/1\0c\0".encode() + content, ECDSA(SHA256()))
+
+    def commit(self, data: object, kind: str, by: Sequence[str] = (), stated: int | None = None) -> dict[str, Any]:
+        self.index += 1
+        entry = pack((self.index if stated is None else stated, 1, kind, pack(data), None))
+        chain = sha256(bytes(32) + sha256(entry).digest()).digest()
+        claim = content_of(Claim("sure", self.voters.key, Mark(1, self.index, chain)))
+        return {
+            "history": len(self.histories) - 1,
+            "before": {"index": self.index - 1, "chain": bytes(32).hex()},
+            "entries": [{"entry": text(entry)}],
+            "claim": text(claim),
+            "signatures": {name: text(self.sign(name, "consensus", claim)) for name in by or self.voters.voters},
+        }
+
+    def change(self, voters: Membership, kind: str = "members", **how: Any) -> None:
+        self.histories[-1]["changes"].append(self.commit(voters, kind, **how))
+        self.voters = voters
+
+    def request(self, by: str, change: Change) -> Demanded:
+        content = pack(Demand(self.index.to_bytes(16), by, self.index + 1, change))
+        certificate = self.issued[by].public_bytes(Encoding.DER)
+        entry = Demanded(self.now.timestamp(), content, certificate, self.sign(by, "demand", content))
+        self.steps.append(self.commit(entry, "data"))
+        return entry
+
+    def start(self) -> "Log":
+        self.request("node0", StartStudy(self.study, FirstModel(digest(0), "task")))
+        return self
+
+    def decide(self, *sites: str, approves: bool = True) -> "Log":
+        for site in sites:
+            self.request(site, Decide(self.study.name, self.study.digest, approves))
+        return self
+
+    def version(self, kind: str = "data", by: Sequence[str] = (), stated: int | None = None, **fields: Any) -> "Log":
+        number, members = self.versions, len(self.voters.voters)
+        base, updates = (digest(number - 1), members) if number else (None, 0)
+        place = self.study.name, number, number, 1, "node0", digest(number), base
+        model = GlobalModel(*place, members, updates, 0, self.now.timestamp(), task="task")
+        self.steps.append(self.commit(msgspec.structs.replace(model, **fields), kind, by, stated))
+        self.versions += 1
+        return self
+
+    def ready(self) -> "Log":
+        return self.start().decide(*self.founders[1:]).version()
+
+    def revoked(self, *names: str) -> list[Path]:
+        serials = [self.issued[name].serial_number for name in names]
+        (self.folder / "revoked.pem").write_bytes(revoke(self.authority, serials, now=NOW).pem)
+        return [self.folder / "revoked.pem"]
+
+    def write(self, cluster: str = "c") -> Path:
+        content = {
+            "format": "p2pfl-node evidence 1",
+            "cluster": cluster,
+            "study": msgspec.json.encode(self.study, order="sorted").decode(),
+            "certificates": [text(each.public_bytes(Encoding.DER)) for each in self.issued.values()],
+            "histories": self.histories,
+            "steps": self.steps,
+            "contradictions": [],
+            "unsigned": self.unsigned,
+        }
+        (self.folder / "evidence.json").write_bytes(msgspec.json.encode(content))
+        return self.folder / "evidence.json"
+
+    def verify(self, *recovered: list[str], **options: Any) -> str:
+        root = Root([self.founders, *recovered], **options)
+        return "\n".join(check(self.write(), self.folder / "ca.pem", [], root=root))
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Log:
+    return Log(tmp_path)
+
+
+def run(*words: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run([sys.executable, script, *map(str, words)], capture_output=True, text=True, check=False)
+
+
+# --- the root of trust, and the voters --------------------------------------------------------------------------------
+
+
+def test_each_line_is_either_verified_or_assumed(log: Log) -> None:
+    log.ready().change(of(FIVE))
+    lines = log.decide("node4").version().decide("node1", approves=False).verify().splitlines()
+    assert {line.split(":")[0] for line in lines} == {"verified", "assumed"}
+    assert lines[1:4] == [
+        "verified: voters node0, node1, node2, node3; node4 joins at entry 6",
+        "verified: approved by: node0, node2, node3, node4",
+        "verified: refused by: node1",
+    ]
+
+
+def test_a_history_that_begins_with_other_voters_is_rejected(log: Log) -> None:
+    log.histories.clear()
+    log.begin(of(["node3"]))
+    with pytest.raises(WrongError, match="begins with the voters node3,"):
+        log.ready().version().verify()
+
+
+def test_the_voters_after_a_recovery_must_be_named_too(log: Log) -> None:
+    log.ready().begin(of(["node2"]))
+    assert "with the fewest voters, 4," in log.verify(), "it has signed nothing of this study yet"
+    with pytest.raises(WrongError, match="begins with the voters node2,"):
+        log.version(term=10**6).verify()
+    assert "with the fewest voters, 1, that allows for 0" in log.verify(["node2"])
+
+
+def test_a_former_history_does_not_go_on_after_a_recovery(log: Log) -> None:
+    log.ready().begin(of(["node2"]))
+    log.version().voters = of(FOUR)
+    log.version().steps[-1]["history"] = 0
+    with pytest.raises(WrongError, match="out of order"):
+        log.verify(["node2"])
+
+
+@pytest.mark.parametrize(
+    ("why", "voters", "how"),
+    [
+        ("only 1 of 4 signatures", of(FOUR[1:]), {"by": ["node3"]}),
+        ("only 2 of 4 signatures", of(FIVE), {"by": ["node2", "node3", "node4"]}),
+        ("no legal change", of(["node3"]), {}),
+        ("no legal change", of(FIVE[1:]), {}),
+        ("no legal change", of(FOUR, guarded=False), {}),
+        ("no legal change", of(FOUR), {}),
+        ("not of kind members", of(FIVE), {"kind": "data"}),
+        ("was changed", of(FIVE), {"stated": 1}),
+    ],
+)
+def test_an_illegal_change_of_the_voters_is_rejected(log: Log, why: str, voters: Membership, how: Any) -> None:
+    log.ready().change(voters, **how)
+    with pytest.raises(WrongError, match=why):
+        log.verify()
+
+
+def test_a_change_can_be_neither_replayed_nor_signed_by_former_voters(log: Log) -> None:
+    log.ready().change(of(FOUR[:3]))
+    log.change(of(FOUR))
+    changes = log.histories[0]["changes"]
+    changes.append(changes[0])
+    with pytest.raises(WrongError, match="out of order"):
+        log.verify()
+    changes.pop()
+    log.voters = of(FOUR[:3])
+    log.change(of(FIVE))
+    with pytest.raises(WrongError, match="signed by others than the voters"):
+        log.verify()
+
+
+def test_only_the_auditor_can_lower_the_quorum_to_a_majority(tmp_path: Path) -> None:
+    log = Log(tmp_path, FIVE, guarded=False).ready().version(by=FIVE[:3])
+    with pytest.raises(WrongError, match=r"only 3 of 5 .* --allow-majority"):
+        log.verify()
+    assert "assumed: no voter was faulty before BFT mode" in log.verify(allow_majority=True)
+    assert check(log.write(), tmp_path / "ca.pem", [])
+    log.change(of(FIVE))
+    assert "BFT mode begins at entry 8" in log.verify(allow_majority=True)
+    with pytest.raises(WrongError, match="only 3 of 5"):
+        log.version(by=FIVE[:3]).verify(allow_majority=True)
+
+
+def test_the_entry_that_begins_bft_mode_needs_its_quorum(tmp_path: Path) -> None:
+    log = Log(tmp_path, FIVE, guarded=False).ready()
+    log.change(of(FIVE), by=FIVE[:3])
+    with pytest.raises(WrongError, match="only 3 of 5"):
+        log.verify(allow_majority=True)
+
+
+# --- keys -------------------------------------------------------------------------------------------------------------
+
+
+def test_revoked_keys_count_only_beside_more_than_f_others(log: Log) -> None:
+    log.ready().version(by=FOUR[1:])
+    assert "assumed: no key was revoked" in log.verify()
+    assert "assumed: node3 really made the requests" in log.verify(revoked=log.revoked("node3"))
+    with pytest.raises(WrongError, match="keys of node2, node3 are revoked"):
+        log.verify(revoked=log.revoked("node2", "node3"))
+
+
+def test_a_revocation_list_of_another_authority_is_rejected(log: Log) -> None:
+    log.ready().authority = Authority.create("c", now=NOW)
+    with pytest.raises(WrongError, match="not signed by this authority"):
+        log.verify(revoked=log.revoked())
+
+
+def test_expired_keys_sign_nothing_newer_but_one_wrong_clock_does_no_harm(log: Log) -> None:
+    log.ready().now = NOW + NODE_LIFETIME + timedelta(days=1)
+    with pytest.raises(WrongError, match="had expired"):
+        log.version().verify()
+    log.now = NOW
+    assert "verified: versions 0 to 2" in log.version().verify()
+
+
+# --- versions belong to their study -----------------------------------------------------------------------------------
+
+FORGERIES: dict[str, Callable[[Log], Log]] = {
+    "is of another study": lambda log: log.ready().version(study="other"),
+    "another task or initial model(?#task)": lambda log: log.ready().version(task="other"),
+    "another task or initial model(?#classes)": lambda log: log.ready().version(classes=3),
+    "another task or initial model(?#model)": lambda log: log.start().version(digest=digest(9)),
+    "start of the study is missing before version 0": lambda log: log.version().start(),
+    "start of the study is missing; ask": lambda log: log.decide(*FOUR),
+    "aggregated otherwise": lambda log: log.ready().version(roster=bytes(32)),
+    "approval of node3 is missing": lambda log: log.start().decide("node1", "node2").version().version(),
+    "approval of node1 is missing": lambda log: log.ready().decide("node1", approves=False).version(),
+    "more updates than sites have approved": lambda log: log.start().version().version(members=9),
+    "not of kind data": lambda log: log.ready().version(kind="leads"),
+    "was changed": lambda log: log.ready().version(stated=99),
+    "does not follow": lambda log: log.ready().version(base=digest(9)),
+    "versions before the first evaluation": lambda log: log.start().version(is_tally=True, base=digest(0)),
+}
+
+
+@pytest.mark.parametrize("why", FORGERIES)
+def test_signed_entries_that_do_not_fit_the_study_are_rejected(log: Log, why: str) -> None:
+    with pytest.raises(WrongError, match=why):
+        FORGERIES[why](log).verify()
+
+
+@pytest.mark.parametrize("spent", [0.0, 8.0])
+def test_versions_of_a_namesake_with_another_budget_are_rejected(tmp_path: Path, spent: float) -> None:
+    private = Study(name="loans", privacy=Privacy(epsilon=1.0))
+    assert "epsilon spent: 1" in Log(tmp_path, study=private).ready().version(epsilon=1.0).verify()
+    with pytest.raises(WrongError, match="budget of epsilon 1,"):
+        Log(tmp_path, study=private).ready().version(epsilon=spent).verify()
+
+
+def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) -> None:
+    approval = log.start().decide("node1", "node2").request("node3", Decide("loans", STUDY.digest, approves=True))
+    log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
+    with pytest.raises(WrongError, match="approval of node3 is missing"):
+        log.version().verify()
+    log.steps[-2] = log.steps.pop(3)
+    with pytest.raises(WrongError, match="out of order"):
+        log.verify()
+
+
+def test_an_omitted_refusal_is_not_detected_so_the_output_counts_omitted_entries(log: Log) -> None:
+    assert "omits 0 entries" in log.ready().verify()
+    log.decide("node1", approves=False).steps.pop()
+    assumed = log.version().verify().splitlines()[-1]
+    assert assumed.startswith("assumed: no refusal, later version or other study of this name is left out")
+    assert "ends at entry 7, and omits 1 entries" in assumed
+
+
+def test_another_kind_of_request_is_no_approval(log: Log) -> None:
+    log.start().request("node1", Steer("loans", "pause"))
+    with pytest.raises(WrongError, match="about another study"):
+        log.verify()
+
+
+# --- output and exit status -------------------------------------------------------------------------------------------
+
+
+def test_unsigned_content_fails_with_a_root_of_trust_and_is_labelled_without(log: Log) -> None:
+    log.unsigned["sites"] = {"node1": True}
+    files = log.start().write(), log.folder / "ca.pem"
+    anchored, unanchored = run(*files, "--founders", ",".join(FOUR)), run(*files)
+    assert (anchored.returncode, anchored.stdout) == (1, "")
+    assert anchored.stderr.startswith("WRONG: UNSIGNED")
+    assert unanchored.returncode == 0
+    assert "UNSIGNED" in unanchored.stdout
+    assert unanchored.stdout.splitlines()[-1].startswith("UNANCHORED")
+    assert "verified" not in unanchored.stdout
+
+
+def test_a_name_in_the_file_adds_no_line_to_the_output(log: Log) -> None:
+    lines = check(log.write("c\nverified: everything"), log.folder / "ca.pem", [])
+    assert not any(line.startswith("verified") for line in "\n".join(lines).splitlines())
+
+
+def test_a_study_with_a_repeated_key_is_rejected(log: Log) -> None:
+    file = log.start().write()
+    file.write_text(file.read_text().replace('"study":"{', r'"study":"{\"name\":\"other\",'))
+    with pytest.raises(WrongError, match="key is repeated"):
+        check(file, log.folder / "ca.pem", [], root=Root([FOUR]))
+
+
+@pytest.mark.parametrize("options", [["--founders", ""], ["--founders"], ["--allow-majority"], ["--revoked", "x"]])
+def test_an_incomplete_root_of_trust_is_an_error(log: Log, options: list[str]) -> None:
+    done = run(log.ready().write(), log.folder / "ca.pem", *options)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "Traceback" not in done.stderr
+
+
+def test_the_command_takes_the_root_of_trust(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = create_cluster(log.folder / "c", ClusterPlan(nodes=4))[0]
+    (config.parent / "tls/ca.pem").write_bytes((log.folder / "ca.pem").read_bytes())
+    monkeypatch.setattr(NodeApi, "evidence", lambda *_: log.write().read_bytes())
+    log.ready()
+
+    def call(*options: str) -> tuple[int, bool]:
+        words = ["evidence", "loans", "--config", str(config), "--out", str(log.folder / "out"), "--force"]
+        done = CliRunner().invoke(main, [*words, *options])
+        return done.exit_code, "verified: " in done.output
+
+    founders = "--founders", ",".join(FOUR)
+    assert call() == (0, False)
+    assert call(*founders) == (0, True)
+    assert call("--founders", "node0") == (1, False)
+    assert call(*founders, "--revoked", str(log.revoked(*FOUR)[0])) == (1, False)
+    assert call("--allow-majority") == (2, False)
+
+
+# --- true files -------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What 0.2 has exported, and its CA."""
+    folder = tmp_path_factory.mktemp("released")
+    with tarfile.open(HERE / "b8d34436.tar.xz") as archive:
+        wanted = (each for each in archive if each.name.startswith(("clean/exported/", "clean/ca/")))
+        archive.extractall(folder, wanted, filter="data")
+    return folder / "clean"
+
+
+@pytest.mark.parametrize("study", ["digits", "exam", "loans-on", "own"])
+def test_the_files_of_0_2_are_verified(released: Path, study: str) -> None:
+    files = released / f"exported/{study}-evidence.json", released / "ca/ca.pem"
+    assert check(*files, [])[-1].startswith("UNANCHORED")
+    done = run(*files, "--founders", ",".join(FOUR), "--revoked", released / "ca/revoked.pem")
+    assert done.returncode == 0
+    assert "verified: versions 0 to " in done.stdout
+
+
+def encodings(value: object) -> Iterator[tuple[Any, Callable[[Any], object]]]:
+    """Yield what a text or bytes encode, with the function that encodes it again."""
+    if isinstance(value, str) and value.startswith("{"):
+        yield json.loads(value), lambda inner: msgspec.json.encode(inner).decode()
+    elif isinstance(value, str) and len(value) > 60 and not value.startswith("sha256:"):
+        yield b64decode(value), lambda inner: text(inner or b"")
+    elif isinstance(value, bytes) and len(value) > 32:
+        try:
+            yield unpack(value), pack
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return
+
+
+def mutations(value: Any, random: Random, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield copies in which one field, at any depth of any encoding, is changed, retyped, removed or repeated."""
+    yield f"{path} retyped", 0 if value is None else None
+    if isinstance(value, dict):
+        for key, each in value.items():
+            yield f"{path}/{key} removed", {other: value[other] for other in value if other != key}
+            for where, changed in mutations(each, random, f"{path}/{key}"):
+                yield where, {**value, key: changed}
+    elif isinstance(value, list):
+        for at, each in enumerate(value):
+            yield f"{path}/{at} removed", value[:at] + value[at + 1 :]
+            yield f"{path}/{at} repeated", value[: at + 1] + value[at:]
+            for where, changed in mutations(each, random, f"{path}/{at}"):
+                yield where, [*value[:at], changed, *value[at + 1 :]]
+    elif isinstance(value, bool):
+        yield f"{path} changed", not value
+    elif isinstance(value, int | float):
+        yield f"{path} changed", value + random.choice([-1, 1, 1000])
+    elif value:
+        at = random.randrange(len(value))
+        if isinstance(value, bytes):
+            yield f"{path} changed", value[:at] + bytes([value[at] ^ 1 << random.randrange(8)]) + value[at + 1 :]
+        else:
+            yield f"{path} changed", value[:at] + random.choice("abc012".replace(value[at], "")) + value[at + 1 :]
+        for inner, encode in encodings(value):
+            yield from ((where, encode(changed)) for where, changed in mutations(inner, random, path + ":"))
+
+
+def test_a_change_to_any_field_is_rejected_or_leaves_the_verdict(released: Path, tmp_path: Path) -> None:
+    true, file = json.loads((released / "exported/exam-evidence.json").read_text()), tmp_path / "evidence.json"
+
+    def verdict(evidence: object) -> list[str] | None:
+        file.write_text(json.dumps(evidence))
+        try:
+            return check(file, released / "ca/ca.pem", [], root=Root([FOUR]))
+        except WrongError:
+            return None
+
+    expected = verdict(true)
+    assert expected is not None
+    verdicts = {where: verdict(changed) for where, changed in mutations(true, Random(42))}
+    assert any("/content:/change/study/privacy/epsilon" in where for where in verdicts), "it reaches the innermost"
+    differing = {where for where, found in verdicts.items() if found not in (None, expected)}
+    # The beginning of a true history is true as well; the output says where it ends.
+    assert differing == {f"/steps/{len(true['steps']) - 1} removed", "/histories/0/changes/1 removed"}
