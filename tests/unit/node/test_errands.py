@@ -134,15 +134,17 @@ async def test_an_unexpected_failure_is_logged_with_its_trace(
 async def test_close_ends_what_still_runs() -> None:
     worker = WorkerThread("aggregator")
     errands, bugs, ended = Errands(worker, system_clock), _handled(), asyncio.Event()
+    started = asyncio.Event()
 
     async def wait() -> None:
+        started.set()
         try:
             await asyncio.Event().wait()
         finally:
             ended.set()
 
     errands.keep(wait())
-    await asyncio.get_running_loop().run_in_executor(None, lambda: None)
+    await started.wait()
     await errands.close()
     assert ended.is_set()
     assert bugs == []
