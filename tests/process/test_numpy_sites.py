@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load
 
 from appliance.site.client import SOCKET, Site
-from appliance.words.settings import ExchangeName
+from appliance.words.settings import Consensus, ExchangeName
 from tests.process.cluster import plan
 from tests.process.conftest import MakeCluster
 
@@ -34,17 +34,21 @@ def cleanup() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 def test_rounds_go_on_after_the_leader_is_killed(
     make_cluster: MakeCluster, cleanup: ExitStack, exchange: ExchangeName
 ) -> None:
-    cluster = make_cluster(plan(4, exchange=exchange))
+    cluster = make_cluster(
+        plan(4, exchange=exchange, consensus=Consensus(heartbeat_interval_s=0.3, election_timeout_s=3.0))
+    )
     for node in cluster.nodes.values():
         node.has_trainer = False
         node.start()
         environment = {**os.environ, "P2PFL_SITE": str(node.config.state / SOCKET)}
         site = cleanup.enter_context(subprocess.Popen([sys.executable, "-c", SITE], env=environment))
         cleanup.callback(site.kill)
+    cluster.wait_leader()
     cluster.wait_version(2)
 
     leader = cluster.wait_leader()
