@@ -2,8 +2,8 @@
 
 from appliance.validation.context import Context
 from appliance.validation.rules import require
-from appliance.words.protocol import PROTOCOL, news_in
-from appliance.words.requests import AcceptProtocol, Demanded, Promote, ProtocolUpgrade, read_demand
+from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, news_in
+from appliance.words.requests import AcceptProtocol, AddMember, Demanded, Promote, ProtocolUpgrade, read_demand
 
 
 def validate_request(signed: Demanded, context: Context) -> None:
@@ -12,7 +12,8 @@ def validate_request(signed: Demanded, context: Context) -> None:
     request = read_demand(signed)
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
-    needs = max(news_in(request.change).values(), default=1)
+    # Protocol 1 has AddMember too, but only unsigned.
+    needs = max([SIGNED_CHANGES if isinstance(request.change, AddMember) else 1, *news_in(request.change).values()])
     require(needs <= context.studies.protocol, f"it needs protocol {needs}; see p2pfl-node member finalize --help")
     require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
     is_learner = request.by in context.membership.learners

@@ -1,0 +1,260 @@
+"""A Byzantine leader among whole nodes. In each history it appends one forged entry.
+
+It changes a field of a valid entry, replays an earlier entry, carries out a request before that is in the log, or
+proposes a well-formed entry that nobody asked for. The others must replace it and go on without that entry, unless
+docs/security.md lists the forgery as unprotected.
+
+``python -m tests.virtual.byzantine --histories N --seed S`` plays N histories, from seed S on.
+"""
+
+import argparse
+import os
+import re
+import sys
+import tempfile
+import traceback
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from random import Random
+
+import msgspec
+from msgspec.structs import replace
+
+from appliance.raft.membership import Membership, encode_membership, membership_of
+from appliance.raft.messages import Entry
+from appliance.rounds.aggregator import ASKED_FOR
+from appliance.words.entries import read_entry
+from appliance.words.models import GlobalModel, LockedSum
+from appliance.words.requests import (
+    AddMember,
+    AuthorizeRollback,
+    Demanded,
+    Finalize,
+    ProtocolUpgrade,
+    RemoveMember,
+    RollBack,
+    Steer,
+    read_demand,
+)
+from appliance.words.settings import Privacy, Rounds
+from tests.virtual.chaos import _memory
+from tests.virtual.cluster import running
+from tests.virtual.forgery import change_field
+from tests.virtual.loop import run_on_virtual_time
+from tests.virtual.operators import ask, begin, start, toy_study
+
+ELSEWHERE = "127.0.0.1 26998 26999"
+FIELDS = [
+    (kind, name)
+    for kind in (GlobalModel, LockedSum, Demanded, Membership, ProtocolUpgrade)
+    for name in kind.__struct_fields__
+]
+UNREQUESTED = ("demote", "voter", "learner", "remove", "move", "restate", "no-op", "rollback", "model", "upgrade")
+ATTACKS = [
+    *(("change", *field) for field in FIELDS),
+    *(("change rollback", GlobalModel, name) for name in GlobalModel.__struct_fields__),
+    *(("unrequested", None, name) for name in UNREQUESTED),
+    *(("replay", kind, "") for kind in (GlobalModel, LockedSum, Demanded, Membership, ProtocolUpgrade)),
+    *(("reorder", kind, "") for kind in (AddMember, RemoveMember, AuthorizeRollback)),
+]
+"""Seed s plays attack s modulo their number."""
+
+
+def unprotected(exchange):
+    """Return the fields that docs/security.md lists for both exchanges, or for this one."""
+    page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+    rows = re.findall(rf"^\| (?:both|`{exchange}`) \|(.*)$", page, re.MULTILINE)
+    return set(re.findall(r"`(\w+\.\w+)`", "".join(rows)))
+
+
+def content(entry):
+    if entry.kind in ("data", "members"):
+        return read_entry(entry.data) if entry.kind == "data" else membership_of(entry)
+    return None
+
+
+def encoded(value):
+    if isinstance(value, Membership):
+        return "members", encode_membership(value)
+    return "data", msgspec.msgpack.encode(value)
+
+
+class Adversary:
+    """The leader, without its own validator. ``forged``: the entry that it has forged."""
+
+    def __init__(self, cluster, leader, random):
+        self.cluster, self.name, self.random = cluster, leader, random
+        self.node = cluster[leader]
+        self.driver = self.node._shells.consensus
+        self.raft = self.driver._raft
+        self.raft._validate = lambda _: None
+        self.leadership = self.raft._leadership
+        self._append = self.leadership.append
+        self.forged = None
+
+    def forge(self, kind, data):
+        self._append(kind, data)
+        self.forged = self.raft.log.entries(self.raft.log.last_index, self.raft.log.last_index)[0]
+
+    async def propose(self, kind, data):
+        def action(_now):
+            self.forge(kind, data)
+            self.leadership._sign_own()
+
+        await self.driver._ask(action)
+
+    def intercept(self, tamper):
+        """Pass each entry to ``tamper``, until that returns the entries to append instead. The first is the forgery."""
+
+        def append(kind, data):
+            instead = None if self.forged else tamper(content(Entry(1, 1, kind, data)))
+            if instead is None:
+                self._append(kind, data)
+                return
+            self.forge(*encoded(instead[0]))
+            for each in instead[1:]:
+                self._append(*encoded(each))
+
+        vars(self.leadership)["append"] = append
+
+    def change(self, kind, name, *, is_rollback):
+        def tamper(value):
+            if not isinstance(value, kind) or (getattr(value, "rolled_back_to", None) is not None) != is_rollback:
+                return None
+            strings = [*self.cluster.configs, "node9", "toy", "other", ELSEWHERE, *sorted(self.node._core.stored)]
+            return [change_field(value, name, self.random, strings)]
+
+        self.intercept(tamper)
+
+    def reorder(self, kind):
+        def tamper(value):
+            change = read_demand(value).change if isinstance(value, Demanded) else None
+            if not isinstance(change, kind):
+                return None
+            members = self.raft.log.membership
+            if isinstance(change, AuthorizeRollback):
+                return [self.rollback(change.version, change.request), value]
+            is_added = isinstance(change, AddMember)
+            return [members.with_learner(change.node, ELSEWHERE) if is_added else members.without(change.node), value]
+
+        self.intercept(tamper)
+
+    def replay(self, kind):
+        log = self.raft.log
+        earlier = [each for each in map(content, log.entries(log.start + 1, log.commit)) if isinstance(each, kind)]
+        value = self.random.choice(earlier)
+        if kind in (GlobalModel, LockedSum) and self.random.random() < 0.5:
+            value = replace(value, round=self.node._core.studies.next_round)
+        return encoded(value)
+
+    def next_model(self, **changes):
+        core = self.node._core
+        head = core.lineage.head
+        what = head.study, head.version + 1, core.studies.next_round, core.term, self.name, head.digest, head.digest
+        return replace(GlobalModel(*what, head.members, 0, 0, 0.0, task=head.task, classes=head.classes), **changes)
+
+    def rollback(self, version, request):
+        digest, because = self.node._core.lineage.at(version).digest, ASKED_FOR if request else "it got worse"
+        return self.next_model(digest=digest, rolled_back_to=version, request=request, because=because)
+
+    def unrequested(self, what):
+        members = self.raft.log.membership
+        other = self.random.choice(sorted(members.voters.keys() - {self.name}))
+        if what == "no-op":
+            return "no-op", encode_membership(Membership({self.name: members.place(self.name)}, {}, True))
+        made = {
+            "demote": lambda: members.without(other).with_learner(other, members.place(other)),
+            "voter": lambda: members.with_learner("node9", ELSEWHERE).promoted("node9"),
+            "learner": lambda: members.with_learner("node9", ELSEWHERE),
+            "remove": lambda: members.without(other),
+            "move": lambda: replace(members, voters={**members.voters, other: ELSEWHERE}),
+            "restate": lambda: members,
+            "rollback": lambda: self.rollback(1, self.random.choice([None, self.random.randbytes(16)])),
+            "model": lambda: self.next_model(digest=self.node._core.lineage.at(1).digest),
+            "upgrade": lambda: ProtocolUpgrade(2, {}),
+        }
+        return encoded(made[what]())
+
+
+def _request_for(attack, random, other):
+    """Return what an operator asks for, so that the leader has a valid entry to work on."""
+    how, kind, _ = attack
+    addition = AddMember("node9", "127.0.0.1", 26998, 26999)
+    if how == "change rollback" or kind is AuthorizeRollback:
+        return RollBack(1)
+    if kind is Demanded:
+        return random.choice([Steer("toy", "pause"), addition, RemoveMember(other)])
+    if kind is Membership:
+        return random.choice([addition, RemoveMember(other)])
+    return {ProtocolUpgrade: Finalize(), AddMember: addition, RemoveMember: RemoveMember(other)}.get(kind)
+
+
+async def _play(seed, folder):
+    random = Random(f"byzantine {seed}")
+    attack = how, kind, name = ATTACKS[seed % len(ATTACKS)]
+    exchange = "sum" if kind is LockedSum else random.choice(["sum", "sum", "sealed"])
+    is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and how == "change")
+    privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
+    settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}
+    async with running(folder, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
+        await cluster.reaches(2)
+        if name == "study":
+            await start(cluster, "node0", toy_study("other"))
+        leader = await cluster.led()
+        other = random.choice(sorted(cluster.configs.keys() - {leader}))
+        vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would object to unprotected forgeries
+        adversary = Adversary(cluster, leader, random)
+        if how in ("unrequested", "replay"):
+            await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
+        elif how == "reorder":
+            adversary.reorder(kind)
+        else:
+            adversary.change(kind, name, is_rollback=how == "change rollback")
+        if not adversary.forged and (request := _request_for(attack, random, other)):
+            begin(cluster, "request", ask(cluster, other, request))
+        await cluster.until(lambda: adversary.forged, within_s=30)
+        forged = adversary.forged
+        logs = [node._shells.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
+        await cluster.until(lambda: all(log.commit >= forged.index for log in logs), within_s=60)
+        label = f"{kind.__name__}.{name}" if how.startswith("change") else ""
+        if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):
+            return "rejected"
+        # A rollback has no updates, so the exchange makes no difference to it.
+        assert label in unprotected(exchange if how == "change" else "both"), f"committed: {content(forged)}"
+        return f"unprotected: {label}"
+
+
+def play(seed):
+    """Return what came of a history's forgery. It begins with "FAILED" if that broke a promise."""
+    with tempfile.TemporaryDirectory(prefix="history.", dir=_memory()) as folder:
+        try:
+            return run_on_virtual_time(_play(seed, Path(folder)))
+        except Exception as error:
+            replay = f"python -m tests.virtual.byzantine --histories 1 --seed {seed}"
+            return f"FAILED {ATTACKS[seed % len(ATTACKS)]}\n{''.join(traceback.format_exception(error)[-2:])}{replay}"
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--histories", type=int, default=len(ATTACKS))
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--processes", type=int, default=2)
+    options = parser.parse_args()
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets is part of a history
+        command = [sys.executable, "-m", "tests.virtual.byzantine", *sys.argv[1:]]
+        os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606
+    outcomes = Counter()
+    with ProcessPoolExecutor(options.processes) as pool:
+        for outcome in pool.map(play, range(options.seed, options.seed + options.histories)):
+            if outcome.startswith("FAILED"):
+                print(outcome, flush=True)
+            outcomes["FAILED" if outcome.startswith("FAILED") else outcome] += 1
+            if outcomes.total() % 100 == 0:
+                print(f"{outcomes.total()} histories, {outcomes['FAILED']} failed", file=sys.stderr, flush=True)
+    print(*(f"{count:6} {outcome}" for outcome, count in outcomes.most_common()), sep="\n")
+    sys.exit(bool(outcomes["FAILED"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,65 @@
+"""Changes a field of a log entry to another value of its type. It knows the types, and nothing of the validator."""
+
+import msgspec
+from msgspec import inspect
+from msgspec.structs import replace
+
+
+def change_field(value, name, random, strings):
+    """Return a struct that differs in one field and can still be decoded; None if no such value was found.
+
+    Args:
+        strings: names and digests that occur in the cluster, because random text would not match their patterns.
+    """
+    (field,) = (each for each in inspect.type_info(type(value)).fields if each.name == name)
+    for _ in range(200):
+        changed = replace(value, **{name: _draw(field.type, getattr(value, name), random, strings)})
+        try:
+            changed = msgspec.msgpack.decode(msgspec.msgpack.encode(changed), type=type(value))
+        except msgspec.ValidationError:
+            continue
+        if changed != value:
+            return changed
+    return None
+
+
+def _draw(kind, old, random, strings):
+    """Return a value of a type, often a neighbour of ``old``."""
+
+    def draw(kind, old=None):
+        return _draw(kind, old, random, strings)
+
+    match kind:
+        case inspect.Metadata():
+            return draw(kind.type, old)
+        case inspect.UnionType():
+            return draw(random.choice(kind.types), old)
+        case inspect.NoneType():
+            return None
+        case inspect.BoolType():
+            return not old
+        case inspect.LiteralType():
+            return random.choice(kind.values)
+        case inspect.IntType():
+            return random.choice([(old or 0) + 1, (old or 0) - 1, 0, 1, 2, random.randrange(1000)])
+        case inspect.FloatType():
+            return random.choice([(old or 0.0) + 0.001, 0.0, random.random()])
+        case inspect.StrType():
+            return random.choice([*strings, "", "anything"])
+        case inspect.BytesType():
+            changed = bytearray(old or random.randbytes(kind.min_length or 32))
+            changed[random.randrange(len(changed))] ^= 1 << random.randrange(8)
+            return random.choice([bytes(changed), bytes(changed), b""])
+        case inspect.VarTupleType():
+            items = set(old or ()) ^ {draw(kind.item_type) if random.random() < 0.5 or not old else random.choice(old)}
+            return tuple(sorted(items))
+        case inspect.DictType():
+            key = random.choice([*(old or ()), draw(kind.key_type)])
+            rest = {each: value for each, value in (old or {}).items() if each != key}
+            return rest if random.random() < 0.3 else {**rest, key: draw(kind.value_type, (old or {}).get(key))}
+        case inspect.StructType() if isinstance(old, kind.cls):
+            field = random.choice(kind.fields)
+            return replace(old, **{field.name: draw(field.type, getattr(old, field.name))})
+        case inspect.StructType():
+            return kind.cls(**{field.name: draw(field.type) for field in kind.fields if field.required})
+    raise TypeError(f"no values of {kind}")

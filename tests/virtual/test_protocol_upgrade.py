@@ -1,0 +1,95 @@
+"""A protocol's rules begin with one entry: in a new cluster at once, in an upgraded one when all members have signed."""
+
+import msgspec
+import pytest
+
+from appliance.words.errors import OperatorError
+from appliance.words.requests import Finalize, RollBack
+from appliance.words.settings import Privacy, Rounds
+from tests.virtual.cluster import running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import ask
+from tests.virtual.test_members import leave_out
+
+
+def protocols(cluster):
+    return {node.status().protocol for node in cluster.up.values()}
+
+
+def asks_to_finalize(cluster):
+    return {any("member finalize" in line for line in node.status().outlook) for node in cluster.up.values()}
+
+
+@on_virtual_time
+async def test_a_new_cluster_has_the_rules_while_a_founder_is_down(tmp_path):
+    async with running(tmp_path, nodes=4, start=False) as cluster:
+        cluster.start("node0", "node1", "node2")
+        await cluster.reaches(1)
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
+        cluster.start()
+        await cluster.advances(1)
+        assert protocols(cluster) == {2}
+
+
+@on_virtual_time
+async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(tmp_path):
+    async with running(tmp_path, nodes=4, protocol=1, compact_after=6) as cluster:
+        await cluster.reaches(2)
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({1}, {True})
+        leader = await cluster.led()
+        down, asking, _ = sorted(cluster.configs.keys() - {leader})
+        cluster.kill(down)
+        with pytest.raises(OperatorError, match=down):
+            await ask(cluster, asking, Finalize())
+        assert protocols(cluster) == {1}
+        cluster.start()
+        await cluster.advances(1)
+        await ask(cluster, asking, Finalize())
+        assert cluster[asking].status().protocol == 2
+        await ask(cluster, asking, Finalize())
+        await cluster.advances(7)
+        for name in cluster.configs:
+            cluster.kill(name)
+        cluster.start()
+        await cluster.advances(1)
+        assert (protocols(cluster), asks_to_finalize(cluster)) == ({2}, {False})
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@on_virtual_time
+async def test_a_node_joins_and_an_operator_rolls_back(tmp_path, protocol):
+    async with running(tmp_path, nodes=5, protocol=protocol, start=False) as cluster:
+        request = leave_out(cluster, "node4")
+        cluster.start()
+        await cluster.reaches(3, "node0")
+        await ask(cluster, "node0", request)
+        await cluster.until(lambda: "node4" in cluster["node0"].members().voters, within_s=10)
+        await ask(cluster, "node4", RollBack(1))
+        await cluster.advances(1)
+        assert [each.rolled_back_to for each in cluster.lineage if each.request] == [1]
+        assert protocols(cluster) == {protocol}
+        snapshot = msgspec.msgpack.decode(cluster["node0"]._core.snapshot())
+        assert ("authorized" in snapshot) == (protocol == 2), "version 0.2 can't read that key"
+
+
+@on_virtual_time
+async def test_a_node_without_shares_unmasks_the_sum_before_it_signs_the_model(tmp_path):
+    """It was down when the shares were dealt, and is needed for the quorum when the model is proposed."""
+    privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0)
+    async with running(tmp_path, nodes=4, privacy=privacy, rounds=rounds) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        late, holder, _ = sorted(cluster.configs.keys() - {leader})
+        cluster.kill(late)
+        await cluster.advances(1)
+        adding = cluster[leader]._conductor._adding
+        vars(adding)["advance"] = lambda: None
+        await cluster.until(lambda: (masked := cluster[leader]._core.studies.locked) and late not in masked.holders)
+        await cluster.run(1)
+        masked = cluster[leader]._core.studies.locked
+        cluster.start()
+        await cluster.run(3)
+        cluster.kill(holder)
+        del vars(adding)["advance"]
+        await cluster.reaches(masked.round, within_s=14)
+        assert cluster.lineage[masked.round].roster == masked.roster
