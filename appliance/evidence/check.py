@@ -295,6 +295,7 @@ class Audit:
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"
         demand(f"{name} is of another study", holds=model["study"] == self.study["name"])
+        demand(f"{name} is of another study of this name", holds=model.get("study_digest", self.digest) == self.digest)
         if self._initial or self._is_anchored:
             demand(f"the signed start of the study is missing before {name}; ask other members", holds=self._initial)
             fits = (

@@ -124,7 +124,7 @@ class Leading:
                 want = functools.partial(self._shells.participant_work.want_model, digest)
                 self._errands.aside(want, functools.partial(self._shells.mesh.send, peer))
             case do.Propose(model):
-                self._errands.keep(self._propose(model.stamped(self._shells.wall().timestamp())))
+                self._errands.keep(self._propose(self._bound(model).stamped(self._shells.wall().timestamp())))
             case do.ProposeSum(locked):
                 self._errands.keep(self._propose(locked))
             case do.HandOver():
@@ -177,6 +177,10 @@ class Leading:
                 self._errands.on_aggregator(self._work.aggregate, done, failed)
             case do.BringBack(digest=former):
                 self._errands.on_aggregator(functools.partial(self._work.bring_back, former), done, failed)
+
+    def _bound(self, model: GlobalModel) -> GlobalModel:
+        agenda = self._core.aggregator.agenda
+        return model if agenda is None else msgspec.structs.replace(model, study_digest=agenda.study.digest)
 
     async def _propose(self, entry: GlobalModel | LockedSum) -> None:
         content = msgspec.msgpack.encode(fitted(entry, self._shells.mesh.level))

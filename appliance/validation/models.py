@@ -17,7 +17,7 @@ from appliance.rounds.studies import StudyState
 from appliance.validation.context import Context, Unmasked
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require, wait_for
 from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.protocol import SIGNED_CHANGES
+from appliance.words.protocol import SIGNED_CHANGES, fitted
 from appliance.words.quorum import blocking_set
 from appliance.words.requests import AuthorizeRollback
 
@@ -83,7 +83,9 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
         judged=agenda.judged,
         is_tally=is_final,
         epsilon=0.0 if head is None else head.epsilon,
+        study_digest=study.digest,
     )
+    expected = fitted(expected, context.studies.protocol)
     if head is None:
         pass  # the initial model, which the signed start of the study names
     elif entry.rolled_back_to is not None:

@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.words.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.words.sites import Absence
@@ -106,6 +106,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         is_tally: the round made no model. It only judged the study's last one, which this entry names again.
         roster: of the locked sum that this model was made of; empty if the leader has opened each update.
         epsilon: how much the study's models so far may tell of any single row; 0 if it has no budget.
+        study_digest: binds the entry to its study, whose name may be used again. From protocol 2 on.
     """
 
     study: StudyName
@@ -131,6 +132,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     is_tally: bool = False
     roster: Annotated[bytes, Meta(max_length=32)] = b""
     epsilon: Epsilon = 0.0
+    study_digest: Digest | UnsetType = UNSET
 
     def stamped(self, now: float) -> "GlobalModel":
         """Return this entry with the wall time ``now``, or the nearest time that every node can read."""

@@ -18,10 +18,16 @@ PROTOCOL = 2
 SIGNED_CHANGES = 2
 """From this protocol on, additions, promotions and rollbacks need a signed request."""
 
-NEW: dict[str, int] = dict.fromkeys(
-    ("ProtocolUpgrade", "Finalize", "UpgradeWanted", "UpgradeSigned", "AcceptProtocol", "AuthorizeRollback", "Promote"),
-    2,
-)
+NEW: dict[str, int] = {
+    "AcceptProtocol": 2,
+    "AuthorizeRollback": 2,
+    "Finalize": 2,
+    "GlobalModel.study_digest": 2,
+    "Promote": 2,
+    "ProtocolUpgrade": 2,
+    "UpgradeSigned": 2,
+    "UpgradeWanted": 2,
+}
 """What was added since protocol 1, with the first protocol that uses it. Older nodes refuse to read it.
 
 A key of a study is called ``privacy.xyz``, and a value of one ``privacy.exchange = "xyz"``. A kind of message or of

@@ -152,7 +152,8 @@ class Adversary:
         core = self.node._core
         head = core.lineage.head
         what = head.study, head.version + 1, core.studies.next_round, core.term, self.name, head.digest, head.digest
-        return replace(GlobalModel(*what, head.members, 0, 0, 0.0, task=head.task, classes=head.classes), **changes)
+        same = {"task": head.task, "classes": head.classes, "study_digest": head.study_digest}
+        return replace(GlobalModel(*what, head.members, 0, 0, 0.0, **same), **changes)
 
     def rollback(self, version, request):
         digest, because = self.node._core.lineage.at(version).digest, ASKED_FOR if request else "it got worse"

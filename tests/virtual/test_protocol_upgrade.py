@@ -1,4 +1,4 @@
-"""A protocol's rules begin with one entry: in a new cluster at once, in an upgraded one when all members have signed."""
+"""A protocol's rules begin with one entry: at once in a new cluster, else when all members have signed it."""
 
 import msgspec
 import pytest

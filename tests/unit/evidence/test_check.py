@@ -268,6 +268,7 @@ def test_expired_keys_sign_nothing_newer_but_one_wrong_clock_does_no_harm(log: L
 
 FORGERIES: dict[str, Callable[[Log], Log]] = {
     "is of another study": lambda log: log.ready().version(study="other"),
+    "another study of this name": lambda log: log.ready().version(study_digest=digest(9)),
     "another task or initial model(?#task)": lambda log: log.ready().version(task="other"),
     "another task or initial model(?#classes)": lambda log: log.ready().version(classes=3),
     "another task or initial model(?#model)": lambda log: log.start().version(digest=digest(9)),

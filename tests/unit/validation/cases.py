@@ -30,6 +30,7 @@ from appliance.words.requests import (
     RemoveMember,
     StartStudy,
     Steer,
+    read_demand,
 )
 from appliance.words.settings import Privacy, Rounds
 from appliance.words.studies import FirstModel, Study
@@ -58,11 +59,25 @@ def entry_of(value):
     return Entry(1, 1, "data", msgspec.msgpack.encode(value))
 
 
+def apply(studies, value):
+    found = studies.read(msgspec.msgpack.encode(value))
+    assert {Committed: studies.apply, LockedSum: studies.lock, GlobalModel: studies.add}[type(found)](found)
+
+
 def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, **observed):
     """Return what node b makes of the entries of leader a, after the certified entries ``before``."""
     studies = Studies()
     studies.protocol = protocol
+    for each in before if "waited_s" in observed else ():  # a node waits from the time at which it applies an entry
+        apply(studies, each)
+    before = () if "waited_s" in observed else before
+    digests = [each.digest for each in studies.by_name.values()]
     state = studies.encode()
+    if protocol > 1:
+        started = (read_demand(each).change for each in (*before, *entries) if isinstance(each, Demanded))
+        digest = next((each.study.digest for each in started if isinstance(each, StartStudy)), [*digests, M[0]][0])
+        is_unbound = lambda each: isinstance(each, GlobalModel) and not each.study_digest  # noqa: E731
+        entries = [replace(each, study_digest=digest) if is_unbound(each) else each for each in entries]
     local = Observations("b", lambda request: request.signature == b"valid", stored=M)
     proposal = Proposal(1, "a", members, is_bootstrap, [*map(entry_of, before)], [*map(entry_of, entries)])
     objection = validate(proposal, studies, dataclasses.replace(local, **observed))
@@ -87,13 +102,12 @@ def rollback(version, target, **changes):
     return model(version, digest=M[target], rolled_back_to=target, **changes)
 
 
-def fallen(before, version):
+def fallen(before, version, absent=()):
     """Return why the study rolls back if this version is bad."""
     studies = Studies()
-    studies.apply(studies.read(msgspec.msgpack.encode(before[0])))
-    for each in before[1:]:
-        assert studies.lock(each) if isinstance(each, LockedSum) else studies.add(each)
-    return studies.by_name["s"].lineage.race.fallen(Judged(version, M[version], BAD, frozenset(), 4), 0.1)
+    for each in before:
+        apply(studies, each)
+    return studies.by_name["s"].lineage.race.fallen(Judged(version, M[version], BAD, frozenset(absent), 4), 0.1)
 
 
 SEALED = Study("s", rounds=Rounds(last=9), privacy=Privacy(trusted_sites=True, epsilon=2.0))
@@ -131,7 +145,7 @@ BEGUN = started(SUMMED)
 MASKED = [*BEGUN, masked(cohort())]
 THREE_SUMS = [*MASKED, unmasked(1), masked(cohort(2)), unmasked(2), masked(cohort(3)), unmasked(3, judged=GOOD)]
 FOURTH = [*THREE_SUMS, masked(cohort(4))]
-SUM_TO_BEST = rollback(4, 2, judged=BAD, because=fallen(THREE_SUMS, 3))
+SUM_TO_BEST = rollback(4, 2, judged=BAD, because=fallen(THREE_SUMS, 3, "d"))
 ABANDONED = rollback(1, 0, because="too few")
 OTHER_BASE = rollback(3, 0, base=M[1], because="a site is gone")
 ONE_SUM_LESS = [*started(SUMMED), model(1), masked(cohort(2)), rollback(2, 1, because="too few")]
@@ -208,6 +222,8 @@ CASES = {
     # Sealed rounds
     "study from its start": case(VALID, *TRAINED, NEXT),
     "other initial model": case(INVALID, TRAINED[0], model(0, digest=M[5])),
+    "model of another study of this name": case(INVALID, replace(NEXT, study_digest=M[0]), before=TRAINED),
+    "field that 0.2 can't read": case(INVALID, replace(NEXT, study_digest=SEALED.digest), before=TRAINED, protocol=1),
     "model of an unknown study": case(INVALID, model(0)),
     "model of a deleted study": case(INVALID, signed("c", Steer("s", "delete")), NEXT, before=TRAINED),
     "model that is not here": case(UNVERIFIED, NEXT, before=TRAINED, stored=()),
@@ -220,7 +236,10 @@ CASES = {
     "final evaluation of another model": case(INVALID, replace(FINAL, digest=M[5]), before=LAST),
     "training after the last round": case(INVALID, model(2, updates=4), before=LAST),
     "rollback after the final evaluation": case(
-        INVALID, rollback(2, 0, round=3, request=REQUEST, because=ASKED_FOR, judged=GOOD), before=[*LAST, FINAL], protocol=1
+        INVALID,
+        rollback(2, 0, round=3, request=REQUEST, because=ASKED_FOR, judged=GOOD),
+        before=[*LAST, FINAL],
+        protocol=1,
     ),
     # Rollbacks
     "requested rollback": case(VALID, AUTHORIZED, ASKED, before=TRAINED),
@@ -230,7 +249,9 @@ CASES = {
         INVALID, AUTHORIZED, replace(ASKED, digest=M[1], rolled_back_to=1), before=TRAINED
     ),
     "rollback to a later version": case(INVALID, replace(ASKED, rolled_back_to=7), before=TRAINED, protocol=1),
-    "repeated rollback": case(INVALID, ASKED, replace(ASKED, version=4, round=4, base=M[0]), before=TRAINED, protocol=1),
+    "repeated rollback": case(
+        INVALID, ASKED, replace(ASKED, version=4, round=4, base=M[0]), before=TRAINED, protocol=1
+    ),
     "rollback to the best model": case(VALID, TO_BEST, before=TRAINED),
     "rollback to a model that is not the best": case(
         INVALID, replace(TO_BEST, digest=M[0], rolled_back_to=0), before=TRAINED
@@ -263,6 +284,8 @@ CASES = {
     "valid sum abandoned": case(UNVERIFIED, ABANDONED, before=MASKED, unmasked=own(1)),
     "rollback that the sum's metrics call for": case(VALID, SUM_TO_BEST, before=FOURTH, unmasked=own(4, BAD)),
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=own(4, GOOD)),
-    "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS),
+    "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=600.0),
+    "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=600.0),
+    "other base at the deadline": case(VALID, OTHER_BASE, before=ONE_SUM_LESS, waited_s=600.0),
     "other base before the deadline": case(UNVERIFIED, OTHER_BASE, before=ONE_SUM_LESS),
 }
