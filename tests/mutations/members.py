@@ -73,15 +73,15 @@ MEMBERS = (
     Mutation(
         "promotion before it has caught up",
         LEADERSHIP,
-        "fit = (name for name in self._log.membership.learners if self._followers[name].match >= self._log.commit)",
-        "fit = (name for name in self._log.membership.learners)",
+        "if name in live and self._followers[name].match >= self._log.commit)",
+        "if name in live)",
         "a voter with an empty log holds the cluster up (4.2.1)",
     ),
     Mutation(
         "promotion of the dead",
         LEADERSHIP,
-        "return next((name for name in fit if name in live), None)",
-        "return next(fit, None)",
+        "in members.learners if name in live and ",
+        "in members.learners if ",
         "a voter that is down for long costs a majority",
     ),
     Mutation(
@@ -185,7 +185,7 @@ MEMBERS = (
     Mutation(
         "a snapshot that was not waited for",
         LOG,
-        "if self._restored is not None or mark is None or not covered < upto <= self.commit - len(self._fresh):",
+        "if self._restored is not None or mark is None or not covered < upto <= self.applied:",
         "if mark is None or not covered < upto:",
         "the state of what is applied is taken for that of all that is committed",
     ),

@@ -112,8 +112,8 @@ SIGNATURES = (
     Mutation(
         "sign before all is there",
         CORE,
-        "if self._evidence.may_sign(message.members, mark) and all(map(self._is_ready, news)):",
-        "if self._evidence.may_sign(message.members, mark):",
+        "if not news or self._validate(",
+        "if True or self._validate(",
         "a model is committed that nobody has",
     ),
     Mutation(

@@ -10,8 +10,8 @@ STUDIES = (
     Mutation(
         "a request is done twice",
         STUDIES_FILE,
-        "if entry.request in self.answers or 0 <",
-        "if 0 <",
+        "return request in self.answers or 0 <",
+        "return 0 <",
         "a study that was deleted meanwhile is started again, because its answer got lost",
     ),
     Mutation(

@@ -49,9 +49,9 @@ SUMS = (
     ),
     Mutation(
         "a node signs for any model that is said to come of a sum",
-        TAKING_PART,
-        "return isinstance(opened, Opened) and opened.matches(entry)",
-        "return True",
+        "appliance/validation/models.py",
+        "    _compare(entry, expected)\n    wait_for(entry.digest in context",
+        "    wait_for(entry.digest in context",
         "a leader has all sites train on a model of its own",
     ),
     Mutation(

@@ -74,4 +74,4 @@ def test_an_older_node_reads_what_is_fitted_for_it(new: dict[str, int], seed: in
 
 def test_nothing_is_written_that_nobody_uses() -> None:
     committed = Committed(bytes(16), "a", 0.0, RollBack(1))  # type: ignore[arg-type]
-    assert fitted(committed, 1) is committed
+    assert fitted(committed, 1) == committed
