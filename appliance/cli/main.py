@@ -8,6 +8,7 @@ import click
 from appliance import __version__
 from appliance.cli.answer import check_what_is_written
 from appliance.cli.options import PROGRAM
+from appliance.cli.processor import check_processor
 from appliance.words.errors import OperatorError
 from appliance.words.text import shown
 
@@ -32,10 +33,6 @@ _COMMANDS = {
 """The module of each command, in the order of the help text."""
 _ONLY_TRAINER = {"torch", "pyarrow", "dp_accounting", "scipy"}
 """Modules that the package p2pfl-node-core lacks. Most commands don't need them."""
-_OLD_PROCESSOR = (
-    "Error: this processor lacks instructions that NumPy needs (x86-64-v2 for the packaged NumPy); "
-    "give a virtual machine a newer CPU model, such as the host's, or use a newer machine"
-)
 
 
 class _Commands(click.Group):
@@ -53,13 +50,8 @@ class _Commands(click.Group):
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Its help always shows the program's name, even after ``python -m``."""
         check_what_is_written()
-        try:
-            return super().main(*args, **{"prog_name": PROGRAM, **kwargs})
-        except RuntimeError as error:
-            # NumPy checks the processor when it is imported, and knows best what its own build needs.
-            if "NumPy was built with baseline optimizations" not in str(error):
-                raise
-            raise SystemExit(_OLD_PROCESSOR) from None
+        check_processor()
+        return super().main(*args, **{"prog_name": PROGRAM, **kwargs})
 
     def invoke(self, ctx: click.Context) -> object:
         try:

@@ -75,16 +75,26 @@ def test_without_ml_kem_a_node_starts_and_warns_of_secure_aggregation(
     assert warning in caplog.text
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["run"]])
-def test_a_processor_that_is_too_old_for_numpy(monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
-    def import_module(_: str) -> None:
-        raise RuntimeError("NumPy was built with baseline optimizations: \n(X86_V2) but your machine doesn't support:")
-
-    with monkeypatch.context() as patch:
-        patch.setattr("importlib.import_module", import_module)
-        ran = CliRunner().invoke(main, arguments)
-    assert ran.exit_code == 1
-    assert "x86-64-v2" in ran.output
+@pytest.mark.parametrize(
+    ("cpuinfo", "numpy", "is_refused"),
+    [
+        ("flags\t\t: fpu sse2 pni cx16 lahf_lm", "import os; os.kill(os.getpid(), 9)", True),
+        ("flags\t\t: fpu sse2 pni cx16 lahf_lm", "", False),
+        ("flags\t\t: pni cx16 lahf_lm popcnt ssse3 sse4_1 sse4_2", "raise SystemExit(1)", False),
+        ("Features\t: fp asimd", "raise SystemExit(1)", False),
+    ],
+    ids=["old processor", "old processor and a NumPy for it", "x86-64-v2", "ARM"],
+)
+def test_a_processor_that_is_too_old_for_numpy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpuinfo: str, numpy: str, *, is_refused: bool
+) -> None:
+    (tmp_path / "cpuinfo").write_text(f"processor\t: 0\n{cpuinfo}\n")
+    (tmp_path / "numpy.py").write_text(numpy)
+    monkeypatch.setattr("appliance.cli.processor.CPUINFO", tmp_path / "cpuinfo")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    ran = CliRunner().invoke(main, ["--version"])
+    assert ran.exit_code == int(is_refused)
+    assert ("x86-64-v2, and this one lacks popcnt, sse4_1, sse4_2, ssse3" in ran.output) == is_refused
 
 
 def test_mesh_port_in_use(file: Path, config: Config) -> None:
