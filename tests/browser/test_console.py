@@ -179,6 +179,12 @@ async def test_there_is_no_accessibility_fault(console: Shown, scene: str) -> No
         assert not await console.page.evaluate(wide), f"the page is wider than {width} pixels"
 
 
+async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser: Browser) -> None:
+    async with shown(browser, healthy()) as seen:
+        await seen.show(msgspec.structs.replace(healthy(), cluster="north\u2028south\u2029east", at=time.time() + 1))
+        assert "north south east" in await seen.text()
+
+
 async def test_a_page_takes_at_most_100_kilobytes(browser: Browser) -> None:
     async with shown(browser, healthy(), models=1000) as seen:
         network = await seen.page.context.new_cdp_session(seen.page)

@@ -200,7 +200,8 @@ setInterval(() => {
 }, 1000);
 
 function take(event) {
-  const [, name, data] = /^event: (.*)\ndata: (.*)$/.exec(event) || [];
+  // Without the flag s, a dot stops at U+2028 and U+2029, which JSON may contain.
+  const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(event) || [];
   if (name === "lineage") for (const model of JSON.parse(data)) add(model);
   if (name === "history") now.events = JSON.parse(data);
   if (name !== "status") return;
