@@ -27,6 +27,8 @@ services:
     image: localhost/p2pfl-trainer
     network_mode: none
     init: true
+    # The workers of a DataLoader pass batches through /dev/shm, which has 64 MB by default. Only what is used takes memory.
+    shm_size: 2gb
     restart: always
     stop_grace_period: 30s
     volumes:
@@ -35,7 +37,7 @@ services:
       - ./data:/var/lib/p2pfl-trainer:z
       - socket:/var/lib/p2pfl-node/site:ro
 
-  # What the operator types: `podman-compose run --rm operator status`. It starts with no other service.
+  # What the operator types: `podman-compose run --rm -T operator status`. It starts with no other service.
   operator:
     <<: *hardened
     image: localhost/p2pfl-node

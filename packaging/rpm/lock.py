@@ -25,8 +25,6 @@ ONLY_TRAINER = {"dp-accounting", "pyarrow", "scipy", "torch"}
 """Dependencies that the daemon and most commands do without."""
 NOT_BUNDLED = {"torchvision"}
 """Nothing in the packages needs it, and the image decoders that it brings need security fixes all the time."""
-WITH_TRAINER = ("3.11",)
-"""The Pythons for which p2pfl-trainer is built and tested."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. The usual one has only the build for CUDA, which needs 3 GB of other packages."""
 
@@ -42,9 +40,8 @@ def main() -> None:
     _write("core", python, core)
     build = _locked(python, ["setuptools"])
     _write("build", python, build)
-    if python in WITH_TRAINER:
-        everything = _locked(python, (dependencies[name] for name in dependencies.keys() - NOT_BUNDLED))
-        _write("trainer", python, everything - core - build)
+    everything = _locked(python, (dependencies[name] for name in dependencies.keys() - NOT_BUNDLED))
+    _write("trainer", python, everything - core - build)
 
 
 def _write(part: str, python: str, lines: set[str]) -> None:
@@ -60,12 +57,15 @@ def _locked(python: str, requirements: Iterable[str]) -> set[str]:
     names = [f"{item['name']}=={item['version']}" for item in needed]
     platforms = [option for platform in PLATFORMS for option in ("--platform", platform)]
     pytorch = [name for name in names if name.startswith("torch==")]
+    # A published wheel never changes, so PyTorch's index is needed only for another version.
+    lock = HERE / f"trainer-{python}.lock"
+    kept = {line for line in lock.read_text().splitlines() if line.partition(" ")[0] in pytorch}
     found = []
     # Apart: PyTorch's index has other packages, too, and what is bundled of them is to come from the usual one.
-    for wanted in filter(None, (pytorch, [name for name in names if name not in pytorch])):
+    for wanted in filter(None, ([] if kept else pytorch, [name for name in names if name not in pytorch])):
         with tempfile.TemporaryDirectory() as unused:
             found += _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *wanted)
-    return {f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}" for item in found}
+    return kept | {f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}" for item in found}
 
 
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
@@ -76,7 +76,7 @@ def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
         command += ["--extra-index-url", CPU_INDEX, "--retries", "1"]
     report = subprocess.run([*command, *map(str, arguments)], check=True, stdout=subprocess.PIPE)
     items: list[dict[str, Any]] = json.loads(report.stdout)["install"]
-    if any(item["metadata"]["name"].startswith("nvidia") for item in items):
+    if any(item["metadata"]["name"] == "torch" and not item["metadata"]["version"].endswith("+cpu") for item in items):
         sys.exit(f"lock.py: pip found no PyTorch for the CPU; is {CPU_INDEX} within reach?")
     return [
         {

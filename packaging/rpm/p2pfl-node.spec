@@ -6,7 +6,7 @@
 %{!?python:%global python /usr/bin/python%{python_version}}
 %global tree /usr/lib64/p2pfl-node
 %global site %{tree}/lib/python%{python_version}/site-packages
-# 0 for a Python without a lock file of the trainer (lock.py): then only p2pfl-node-core is built, and its policy.
+# 0 with build-rpm --core: then only p2pfl-node-core is built, and its policy.
 %global with_trainer @WITH_TRAINER@
 %global _docdir_fmt %{name}
 %global _source_payload w1.gzdio

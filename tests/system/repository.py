@@ -83,7 +83,7 @@ def build_core_for_python_3_12(cache: Path, rootfs: Path) -> None:
     rpms.mkdir()
     if python.exists():
         build_rpm = ("env", f"PYTHON={python}", ROOT / "packaging/rpm/build-rpm", "--quick", "--python", "3.12")
-        sh(*build_rpm, "--out", rpms, "--wheels", cache / "wheels-3.12")
+        sh(*build_rpm, "--core", "--out", rpms, "--wheels", cache / "wheels-3.12")
 
 
 def build_own_python(cache: Path) -> None:

@@ -38,6 +38,10 @@ def test_the_node_has_no_data_and_cannot_write_approvals() -> None:
     assert {source for source, _ in mounts.values()} == {"./config", "state", "socket"}
 
 
+def test_the_trainer_has_shared_memory_for_loader_workers() -> None:
+    assert SERVICES["trainer"]["shm_size"].endswith("gb")
+
+
 def test_only_the_node_has_a_network() -> None:
     assert {name for name, service in SERVICES.items() if service["network_mode"] != "none"} == {"node"}
 

@@ -7,6 +7,7 @@ p2pfl_node_accept: all
 p2pfl_node_study: study.toml
 p2pfl_node_version: ""
 p2pfl_node_finalize: false
+p2pfl_node_python_version: "3.11"
 p2pfl_node_require_time_sync: true
 p2pfl_node_require_ping: true
 p2pfl_node_control_command: p2pfl-node

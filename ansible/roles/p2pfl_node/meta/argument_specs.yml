@@ -52,6 +52,11 @@ argument_specs:
         type: str
         default: ""
         description: The version to install, or to upgrade to; the newest one if empty.
+      p2pfl_node_python_version:
+        type: str
+        default: "3.11"
+        choices: ["3.11", "3.12"]
+        description: The Python that the repository's packages were built for, by C(build-rpm --python).
       p2pfl_node_require_time_sync:
         type: bool
         default: true

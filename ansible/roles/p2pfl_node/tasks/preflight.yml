@@ -26,12 +26,12 @@
     quiet: true
     that:
       - ansible_facts.os_family == 'RedHat'
-      - ansible_facts.distribution_major_version in ['8', '9']
+      - ansible_facts.distribution_major_version in (['8', '9'] if p2pfl_node_python_version | string == '3.11' else ['8', '9', '10'])
       - ansible_facts.architecture == 'x86_64'
       - ansible_facts.service_mgr == 'systemd'
     fail_msg: >-
-      The packages are for RHEL 8 and 9 and their kin on x86_64; this is {{ ansible_facts.distribution }}
-      {{ ansible_facts.distribution_version }} on {{ ansible_facts.architecture }}
+      The packages are for RHEL 8 and 9 and their kin on x86_64, those for Python 3.12 also for RHEL 10; this is
+      {{ ansible_facts.distribution }} {{ ansible_facts.distribution_version }} on {{ ansible_facts.architecture }}
 
 - name: Look at the services
   ansible.builtin.service_facts:
@@ -44,20 +44,22 @@
 
 - name: Look for the Python that the package needs
   ansible.builtin.stat:
-    path: /usr/bin/python3.11
+    path: /usr/bin/python{{ p2pfl_node_python_version }}
   register: p2pfl_node_python
 
 - name: Look for it in the repositories
   when: not p2pfl_node_python.stat.exists
   ansible.builtin.dnf:
-    list: python3.11
+    list: python{{ p2pfl_node_python_version }}
   register: p2pfl_node_python_offered
 
 - name: Check that it can be had
   ansible.builtin.assert:
     quiet: true
     that: p2pfl_node_python.stat.exists or p2pfl_node_python_offered.results | length > 0
-    fail_msg: No repository of this machine has python3.11; it is in RHEL's AppStream since 8.8 and 9.2
+    fail_msg: >-
+      No repository of this machine has python{{ p2pfl_node_python_version }}; RHEL's AppStream has 3.11 since 8.8 and 9.2,
+      and 3.12 since 8.10 and 9.4. p2pfl_node_python_version names the Python that your packages were built for
 
 - name: Check that the clock is synchronised
   when: p2pfl_node_require_time_sync
