@@ -1,0 +1,97 @@
+"""Values planted in the sites' tables are in no file and no message that is meant for others."""
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+import torch
+from click.testing import CliRunner
+
+import appliance
+from appliance.cli.main import main
+from appliance.words.settings import Data, ExchangeName, Rounds, TaskSettings
+from appliance.words.sites import REASONS
+from tests.planted import found_in
+from tests.process.cluster import NodeProcess, plan
+from tests.process.conftest import MakeCluster
+from tests.process.waiting import until
+
+INCOMES = (73519.640625, 28467.318359375)
+"""Only two, since any four bytes may occur in ciphertext by chance."""
+NAME, TOWN, BAD_CELL = "Wilhelmina Quastenflosser", "Obergrumpfingen", "Zebulon owes 4711"
+PLANTED = (*INCOMES, *(str(income)[:7] for income in INCOMES), NAME, TOWN, BAD_CELL)
+OPTIONS = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "categories": {"town": 4}, "hidden": []}
+ROUTES = ("status", "lineage", "studies", "history", "elections", "members")
+
+
+def _table(path: Path, last_line: str = "") -> Data:
+    chance = random.Random(path.name)
+    lines = [f"{NAME},{TOWN},{chance.choice(INCOMES)},{chance.choice(['no', 'yes'])}\n" for _ in range(150)]
+    path.write_text("name,town,income,repaid\n" + "".join(lines) + last_line)
+    return Data("table", path)
+
+
+def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[str, bytes]]:
+    folder.mkdir()
+    for command in (
+        ["model", "export", str(version), "--out", str(folder / "model.safetensors")],
+        ["model", "export", str(version), "--out", str(folder / "model.pt2"), "--format", "torch"],
+        ["evidence", "tabular", "--out", str(folder / "evidence.json")],
+    ):
+        result = CliRunner().invoke(main, [*command, "--config", str(node.file)])
+        assert result.exit_code == 0, result.output
+    return ((file.name, file.read_bytes()) for file in folder.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("exchange", "bad_line"),
+    [("sum", f"{NAME},{TOWN},{BAD_CELL},no\n"), ("sealed", f"{NAME},{TOWN},{INCOMES[0]},{BAD_CELL}\n")],
+    ids=["sum-bad number", "sealed-bad label"],
+)
+def test_no_planted_value_is_in_anything_written_for_others(
+    make_cluster: MakeCluster, tmp_path: Path, exchange: ExchangeName, bad_line: str
+) -> None:
+    tables = (*(_table(tmp_path / f"site{number}.csv") for number in range(3)), _table(tmp_path / "bad.csv", bad_line))
+    small = plan(4, rounds=Rounds(last=2, interval_s=0.2, deadline_s=60.0), exchange=exchange)
+    cluster = make_cluster(
+        msgspec.structs.replace(small, data=tables[0], each=tables, task=TaskSettings("tabular", options=OPTIONS))
+    )
+    *healthy, failing = cluster.nodes.values()
+    for node in cluster.nodes.values():
+        node.module = "tests.process.recorded_node"
+    cluster.start()
+    cluster.wait_first_model(within_s=300)
+
+    # The failing site's operator reads the cell. The others learn only that the task failed.
+    answers: dict[bytes, str] = {}
+    until(lambda: BAD_CELL in str(failing.api.status().faults), "the site's own status quotes the cell", within_s=180)
+    until(lambda: REASONS["task"].encode() in healthy[0].api.get("/v1/status"), "peers see the failure", within_s=180)
+
+    def has_finished() -> bool:
+        for node in cluster.nodes.values():
+            for path in ("/metrics", *(f"/v1/{route}" for route in ROUTES if node is not failing)):
+                answers[node.api.get(path)] = f"{node.name}'s {path}"
+        return all(node.api.study("tabular").view.state == "finished" for node in healthy)
+
+    until(has_finished, "the study ends without the failing site", within_s=180)
+    shown = {f"{what}, answer {number}": content for number, (content, what) in enumerate(answers.items())}
+    shown["the failing site's /healthz"] = failing.api.get("/healthz")
+    shown["the failing site's evidence"] = failing.api.evidence("tabular")
+    exports = dict(_exports(healthy[0], healthy[0].lineage()[-1].version, tmp_path / "exports"))
+    cluster.close()
+
+    sent = {
+        f"{kind} of {node.name}": (node.folder / f"sent.{kind}").read_bytes()
+        for node in healthy
+        for kind in ("messages", "frames", "envelopes")
+    } | {f"{file.name} of the failing site": file.read_bytes() for file in failing.folder.glob("sent.*")}
+    assert sent["sent.messages of the failing site"]
+    logs = {f"log of {node.name}": node.log().encode() for node in healthy}
+    for what, content in (shown | exports | sent | logs).items():
+        assert found_in(content, PLANTED) == set(), what
+    paths = [str(tmp_path), *(str(Path(module.__file__ or "").parent) for module in (appliance, torch))]
+    for what, content in (exports | sent).items():
+        assert found_in(content, paths) == set(), what
+    assert found_in((tmp_path / "bad.csv").read_bytes(), PLANTED) == set(PLANTED), "the search finds what is there"
