@@ -82,7 +82,9 @@ class Voters:
         self._members = [self.latest, membership_of(change.entry)]
 
     def learn(self, change: ProvenChange) -> None:
-        """Take in a change that somebody shows. Raises RemoteError if no quorum can have signed it."""
+        """Take in a change that somebody shows. Raises RemoteError if no correct quorum can have committed it."""
+        if change.entry.kind != "members":
+            raise RemoteError("a change of the members whose entry is of another kind")
         new = membership_of(change.entry)
         if change.entry.index <= self.latest_index or self.check(change.proof, new) is None:
             return
@@ -90,4 +92,9 @@ class Voters:
         is_whole = claim.mark.index == at.index + len(change.then) and claim.mark.chain == along(at.chain, change.then)
         if claim.kind != "sure" or not is_whole:
             raise RemoteError("a change of the members that is not what was signed")
-        self.add(change)
+        if self.latest.may_become(new):
+            self.add(change)
+        elif claim.members == self.latest.key:
+            raise RemoteError("a change of the members that is more than one step away")
+        elif all(each.key != claim.members for each in self._members):
+            self.add(change)  # this node missed changes of version 0.1, which have no certificates (see ``find``)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from appliance.raft import membership
-from appliance.raft.chain import BEGINNING
+from appliance.raft.chain import BEGINNING, following
 from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
 from appliance.raft.membership import Membership, check_size, encode_membership, membership_of
@@ -17,6 +17,8 @@ from appliance.raft.messages import (
     AppendEntriesReply,
     Claim,
     Entry,
+    EntryKind,
+    Mark,
     MemberSignature,
     ProvenChange,
     RequestVote,
@@ -564,3 +566,48 @@ def test_nobody_signs_that_a_cluster_is_guarded_no_more() -> None:
     b = bench.nodes["b"]
     b.step("a", appended(b, changed(3, members(4)), after=2), bench.now)
     assert signs(b) == []
+
+
+def certified_change(kind: EntryKind, new: Membership, by: Membership) -> ProvenChange:
+    """Return a change of the voters that all of ``by`` have signed."""
+    before = following(BEGINNING, Entry(1, 1, "leads", b"a"))
+    entry = Entry(2, 1, kind, encode_membership(new))
+    return ProvenChange(before, entry, (), signed(Claim("sure", by.key, following(before, entry)), *by.voters))
+
+
+@pytest.mark.parametrize(
+    ("kind", "new"),
+    [
+        ("data", members(3, guarded=True)),
+        ("no-op", members(3, guarded=True)),
+        ("leads", members(3, guarded=True)),
+        ("members", members(2, guarded=True)),
+        ("members", membership.of("abce")),
+        ("members", members(4, guarded=False)),
+    ],
+)
+def test_a_certified_entry_that_is_no_single_change_of_the_voters_is_rejected(kind: EntryKind, new: Membership) -> None:
+    raft = Bench(4, guarded=True).nodes["b"]
+    before = raft.voters
+    with pytest.raises(RemoteError, match="a change of the members"):
+        raft.step("a", certified_change(kind, new, before), T0)
+    assert raft.voters == before
+    raft.step("a", certified_change("members", members(3, guarded=True), before), T0)
+    assert set(raft.voters.voters) == set("abc")
+
+
+def test_the_former_voters_certify_no_change_that_is_two_steps_from_the_present_ones() -> None:
+    raft = Bench(4, guarded=True).nodes["b"]
+    former = raft.voters
+    raft.step("a", certified_change("members", members(5, guarded=True), former), T0)
+    before = Mark(1, 2, bytes(32))
+    entry = Entry(3, 1, "members", encode_membership(members(3, guarded=True)))
+    proof = signed(Claim("sure", former.key, following(before, entry)), *former.voters)
+    raft.step("a", ProvenChange(before, entry, (), proof), T0)
+    assert set(raft.voters.voters) == set("abcde")
+
+
+def test_a_node_that_missed_changes_of_version_0_1_accepts_the_next_certified_one() -> None:
+    raft = core("b", 3)
+    raft.step("a", certified_change("members", members(5), by=members(4)), T0)
+    assert set(raft.voters.voters) == set("abcde")
