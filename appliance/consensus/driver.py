@@ -52,6 +52,8 @@ ASK_EVERY_S = 1.0
 COMPLAIN_EVERY_S = 60.0
 """Seconds between two log lines about the same peer and reason."""
 
+_AHEAD = "it entered a later term in an election that nobody won, and signs nothing until the next election"
+
 _log = logging.getLogger(__name__)
 
 
@@ -216,7 +218,8 @@ class ConsensusDriver:
         """What is wrong with the logs of this cluster: sentences, by what they are about."""
         stranger = self._raft.stranger
         told = {} if stranger is None else {"members": f"{stranger} says that others vote than cluster.members names"}
-        return {**self._losses.faults, **told}
+        ahead = {"signing": _AHEAD} if self._raft.is_ahead else {}
+        return {**self._losses.faults, **told, **ahead}
 
     def status(self) -> ConsensusStatus:
         """Return how consensus stands on this node."""
@@ -298,6 +301,11 @@ class ConsensusDriver:
     def forsake(self) -> None:
         """Protect the leader no longer: see ``Raft.forsake``."""
         self._inbox.append(lambda _: self._raft.forsake())
+        self._awake.set()
+
+    def restore_lease(self) -> None:
+        """Undo ``forsake``."""
+        self._inbox.append(lambda _: self._raft.restore_lease())
         self._awake.set()
 
     def introduce(self) -> None:

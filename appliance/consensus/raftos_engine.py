@@ -162,6 +162,9 @@ class RaftosEngine:
     def forsake(self) -> None:
         """Upstream keeps its leader for as long as it hears it."""
 
+    def restore_lease(self) -> None:
+        """There is nothing to undo."""
+
     def introduce(self) -> None:
         """Upstream signs nothing."""
 

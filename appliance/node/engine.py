@@ -73,6 +73,9 @@ class ConsensusEngine(Protocol):
     def forsake(self) -> None:
         """Stop protecting the leader, which seems to do nothing. If enough nodes do so, they elect another one."""
 
+    def restore_lease(self) -> None:
+        """Undo ``forsake``, because the leader makes progress again."""
+
     def introduce(self) -> None:
         """This node's certificate was renewed: show it to the others."""
 

@@ -399,6 +399,9 @@ class RunningNode:
         self._overdue_s = self._overdue.observe(status, rounds, now)
         if forsakes_leader(status, rounds, self._overdue_s):
             self._forsake_leader()
+        elif self._forsaken and self._overdue_s == 0:
+            self._forsaken = 0
+            self._shells.consensus.restore_lease()
         for line in self._news.lines(status):
             about = {"peer": line.node} if line.node else {}
             log.log(line.level, "%s%s", line.text, line.more, extra={"is_news": True, **about})

@@ -64,6 +64,7 @@ FAULTS = {
         "Make cluster.members in the node.toml of {node} those of p2pfl-node member list, and {node} itself. Then "
         "restart {node}.",
     ),
+    "signing": Cure("Until then one node fewer may fail. If this lasts, start an election.", "p2pfl-node resign"),
     "study": Cure("Mend the file that studies.first names. {node} tries again by itself.", CHECK),
 }
 """For each part of a node that reports faults. A cure has no sentence if the fault itself says what to do."""

@@ -51,17 +51,30 @@ class Ballot:
     # --- the term -----------------------------------------------------------------------------------------------------
 
     def enter(self, term: Term, risen: Proof | None) -> None:
-        """Move to a term, if it is a later one."""
+        """Move to a term, if it is a later one, or if it is certified and replaces a term of version 0.1."""
         if term > self.term:
             self.term, self.voted_for, self.risen = term, None, risen
+        elif risen is not None and self._may_return_to(term):
+            # It may have voted in that term before, so its vote there counts as spent.
+            self.term, self.voted_for, self.risen = term, self._node, risen
 
     def rise(self, proof: Proof) -> bool:
-        """Move to a later term if a quorum has let somebody stand in it, or has voted in it; say whether it has."""
+        """Move to another term if a quorum has let somebody stand in it, or has voted in it; say whether it has."""
         claim = proof.claim
-        valid = self._voters.check(proof) if claim.term > self.term and claim.kind in {"trial", "vote"} else None
+        is_news = claim.term > self.term or self._may_return_to(claim.term)
+        valid = self._voters.check(proof) if is_news and claim.kind in {"trial", "vote"} else None
         if valid is not None:
             self.enter(claim.term, valid)
         return valid is not None
+
+    def _may_return_to(self, term: Term) -> bool:
+        """Say whether a certified term replaces this node's later term of version 0.1.
+
+        The others can't follow it there, because certified terms rise one by one. Giving it up breaks no promise if
+        this node has signed no vote in it, and holds no entry of a term in between.
+        """
+        has_signed_nothing = self._is_unproven and self.voted_for in {None, self._node}
+        return has_signed_nothing and self._log.last_term <= term < self.term
 
     def catch_up(self, term: Term) -> bool:
         """Move to a voter's later term, or towards it, if nothing proves this node's own; say whether it did."""
@@ -77,15 +90,33 @@ class Ballot:
 
     # --- requests for votes -------------------------------------------------------------------------------------------
 
+    @property
+    def has_vote(self) -> bool:
+        """Whether this node may vote and campaign."""
+        voters = self._voters.latest
+        # If a quorum needs every voter, the other one holds all that is committed.
+        return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
+
+    @property
+    def _is_joining(self) -> bool:
+        """Whether this node was started to join, and no leader has brought its log up to a certified entry yet.
+
+        A certificate that names it as a voter may be from before its state was erased, so that alone admits no node.
+        """
+        log, changes = self._log, self._voters.roll.changes
+        if log.commit > 0 or self._evidence.proof is not None or self._node in log.membership_at(0).voters:
+            return False
+        return not (changes and log.leads_to(changes[-1].proof.claim.mark))
+
     def grants(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
         """Say whether a candidate gets what it asks for, and remember that. Ask only while no leader is protected."""
-        both_vote = {self._node, candidate} <= self._voters.latest.voters.keys()
+        both_vote = self.has_vote and candidate in self._voters.latest.voters
         if not both_vote or not self._is_fit(request):
             return False
         return self._lets_stand(candidate, request, now) if request.trial else self._votes_for(candidate, request, now)
 
     def _lets_stand(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
-        granted = self._is_next(request.term) and now >= self._spent.get(candidate, now)
+        granted = self._may_stand_in(request) and now >= self._spent.get(candidate, now)
         granted = granted and self._favourite.allows(candidate, now)
         if granted:
             self._favourite.choose(candidate, now)
@@ -96,12 +127,21 @@ class Ballot:
         granted = granted and self._has_won_trial(candidate, request)
         if granted:
             self.voted_for = candidate
+            self.risen = self.risen or request.risen  # a term with a signed vote is never given up
             self.spend(candidate, now)
         return granted
 
     def spend(self, node: NodeName, now: Monotonic) -> None:
         """A node got a vote, or spoke as a leader: do not let it stand again for a while."""
         self._spent[node] = Monotonic(now + SPENT * self._timeout_s)
+
+    def _may_stand_in(self, request: RequestVote) -> bool:
+        """Say whether a pre-vote is for a term that this node supports.
+
+        A candidate with a certified term can't leap to a term of version 0.1, so it may climb there one term at a time.
+        """
+        climbs = self._is_unproven and request.risen is not None and self._log.last_term < request.term <= self.term
+        return climbs or self._is_next(request.term)
 
     def _is_next(self, term: Term) -> bool:
         """Say whether somebody may ask to stand in a term: terms rise one by one."""

@@ -29,6 +29,7 @@ class Lease:
         """The leader hands over: until then its heartbeats protect it no longer."""
         self._followed: tuple[Term, NodeName] | None = None
         self._followed_since = now
+        self._is_forsaken = False
         self._disowned: tuple[Term, NodeName] | None = None
         """A leader that this node caught lying, in that term."""
 
@@ -38,7 +39,7 @@ class Lease:
         return self.leader is not None and now >= self._released_until and is_heard and not self._is_used_up(now)
 
     def _is_used_up(self, now: Monotonic) -> bool:
-        return now >= self._followed_since + PERIODS * self._settings.period_s
+        return self._is_forsaken or now >= self._followed_since + PERIODS * self._settings.period_s
 
     def is_of(self, term: Term, node: NodeName) -> bool:
         """Say whether this node follows that one, as the leader of that term."""
@@ -55,6 +56,7 @@ class Lease:
         self.leader, self.term, self.base = leader, vote.term, vote.mark
         if (vote.term, leader) != self._followed:
             self._followed, self._followed_since = (vote.term, leader), now
+            self._is_forsaken = False
         self._heard = now
 
     def hear(self, now: Monotonic) -> bool:
@@ -74,7 +76,11 @@ class Lease:
 
     def forsake(self) -> None:
         """Protect the leader no longer, whatever it says."""
-        self._followed_since = Monotonic(float("-inf"))
+        self._is_forsaken = True
+
+    def restore(self) -> None:
+        """Undo ``forsake``. The limit of ``PERIODS`` still counts from when this node began to follow."""
+        self._is_forsaken = False
 
     def disown(self, term: Term, node: NodeName) -> None:
         """Never follow this leader again: it was caught lying."""

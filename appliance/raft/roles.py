@@ -57,6 +57,7 @@ class Roles:
         self.lease = Lease(settings, now)
         self.leadership: Leadership | None = None
         self.candidacy: Candidacy | None = None
+        self._transferred_in: Term = 0
         self._timeout = ElectionTimeout(node=node, log=log, settings=settings, random=random, now=now)
         self.restart_timeout = self._timeout.restart
         if set(self._voters.latest.voters) != {node}:
@@ -72,6 +73,11 @@ class Roles:
     def term(self) -> Term:
         """The leader's term, though this node may have stood in a later one; without a leader, its own latest."""
         return self.ballot.term if self.lease.leader is None else self.lease.term
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether this node follows a leader for which it can't sign, because it has entered a later term."""
+        return self.lease.leader is not None and self.ballot.term > self.lease.term
 
     @property
     def next_deadline(self) -> Monotonic:
@@ -113,7 +119,7 @@ class Roles:
     @property
     def has_vote(self) -> bool:
         """Whether this node has a vote; one that is being removed has until that is committed (4.2.2)."""
-        return self._node in self._voters.latest.voters
+        return self.ballot.has_vote
 
     def _hears_leader(self, now: Monotonic) -> bool:
         return self.lease.holds(now) if self.leadership is None else now < self.leadership.quorum_lost_at
@@ -243,9 +249,17 @@ class Roles:
     # --- following others ---------------------------------------------------------------------------------------------
 
     def on_trial(self, proof: Proof, now: Monotonic) -> None:
-        """Move to the term in which a quorum lets somebody stand."""
+        """Move to the term in which a quorum lets somebody stand; a leader that has its quorum transfers leadership.
+
+        Whoever entered that term can sign again only after an election. A leader starts one transfer a term for this,
+        and only on a certificate, so that a Byzantine node can't keep it from proposing.
+        """
         if not self._hears_leader(now) and self.ballot.rise(proof):
             self.become_follower(now)
+        elif self.leadership is not None and self._transferred_in < self.term < proof.claim.term:
+            is_certified = self._voters.check(proof) is not None
+            if is_certified and self.leadership.transfer(now, None):
+                self._transferred_in = self.term
 
     def on_votes(self, sender: NodeName, proof: Proof, now: Monotonic) -> bool:
         """Follow the sender if it shows the votes of a quorum, in any term that is not past; say whether it does.

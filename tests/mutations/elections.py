@@ -194,8 +194,8 @@ ELECTIONS = (
     Mutation(
         "a term rises by anybody's word",
         BALLOT,
-        'self._voters.check(proof) if claim.term > self.term and claim.kind in {"trial", "vote"} else None',
-        'proof if claim.term > self.term and claim.kind in {"trial", "vote"} else None',
+        'self._voters.check(proof) if is_news and claim.kind in {"trial", "vote"} else None',
+        'proof if is_news and claim.kind in {"trial", "vote"} else None',
         "one member moves all others to the last term that there is",
     ),
     Mutation(
@@ -250,15 +250,15 @@ ELECTIONS = (
     Mutation(
         "nobody forsakes a leader",
         LEASE,
-        '        self._followed_since = Monotonic(float("-inf"))\n',
+        "        self._is_forsaken = True\n",
         "",
         "the others wait for two periods though a quorum sees that nothing is done",
     ),
     Mutation(
         "the same node takes all elections",
         BALLOT,
-        "granted = self._is_next(request.term) and now >= self._spent.get(candidate, now)",
-        "granted = self._is_next(request.term)",
+        "granted = self._may_stand_in(request) and now >= self._spent.get(candidate, now)",
+        "granted = self._may_stand_in(request)",
         "a liar takes the votes of each term, and never leads",
     ),
     Mutation(

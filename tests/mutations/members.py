@@ -59,14 +59,14 @@ MEMBERS = (
     Mutation(
         "who is being removed does not stand",
         ROLES,
-        "return self._node in self._voters.latest.voters",
+        "return self.ballot.has_vote",
         "return self._node in self._log.membership.voters",
         "if only it has the entry, nobody can ever lead (4.2.2)",
     ),
     Mutation(
         "who was removed stands",
         ROLES,
-        "return self._node in self._voters.latest.voters",
+        "return self.ballot.has_vote",
         "return True",
         "removed nodes and learners stand for election for ever",
     ),

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from appliance.words.ids import NodeName
-from appliance.words.settings import Consensus, Rounds
+from appliance.words.settings import Consensus, Privacy, Rounds
 from tests.unit.raft.bench import waiting_for
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -192,3 +192,23 @@ async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_l
             raft._validate = validate
         cluster.start(away)
         await cluster.advances(2)
+
+
+@on_virtual_time
+async def test_followers_settle_after_one_slow_round_while_a_node_is_down(tmp_path: Path) -> None:
+    """They stop honouring the leader's lease, and can't elect another leader without its vote."""
+    seconds = [0.5]
+    rounds, privacy = Rounds(interval_s=0.0, deadline_s=5.0), Privacy(exchange="sum")
+    async with running(tmp_path, nodes=4, rounds=rounds, privacy=privacy, training_s=lambda *_: seconds[0]) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        cluster.kill(next(name for name in cluster.configs if name != leader))
+        await cluster.advances(1)
+        seconds[0] = 14.0
+        await cluster.until(lambda: bool(cluster.said("no round has ended under")), within_s=30)
+        seconds[0] = 0.5
+        await cluster.run(10)
+        lines, models = len(cluster.said("leads term")), len(cluster.lineage)
+        await cluster.run(20)
+        assert len(cluster.said("leads term")) - lines < 5
+        assert len(cluster.lineage) > models

@@ -1,12 +1,14 @@
 """Consensus on real UDP and real disks: elections, restarts, resignation, and a disk that fails."""
 
 import asyncio
+import contextlib
 import errno
 import os
 import shutil
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from appliance.consensus.liveness import PAUSES_UP, PING_AFTER
@@ -252,3 +254,17 @@ async def test_an_emptied_node_is_named_and_filled_again(tmp_path: Path, caplog:
         await until(lambda: f"log of {emptied}: it is in order again" in caplog.text)
         assert f"log of {emptied}: it went back from entry 3 to entry 0: somebody emptied its folder" in caplog.text
         await until(lambda: not cluster.nodes[leader].driver.faults)
+
+
+async def test_a_node_that_cannot_sign_reports_it_until_the_next_election(tmp_path: Path) -> None:
+    async with Loopback(3, tmp_path) as cluster:
+        leader = cluster.nodes[await cluster.leader()]
+        other, ahead = (name for name in cluster.nodes if name != leader.name)
+        await cluster.stop(ahead)
+        with contextlib.closing(ConsensusLog(tmp_path / ahead)) as log:
+            term = leader.driver.status().term + 1
+            log.save(msgspec.structs.replace(log.hard_state, term=term, voted_for=other, risen=None), None, None, ())
+        node = await cluster.start(ahead)
+        await until(lambda: "signs nothing until the next election" in node.driver.faults.get("signing", ""))
+        assert await leader.driver.resign()
+        await until(lambda: node.driver.status().leader is not None and not node.driver.faults)

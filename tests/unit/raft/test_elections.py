@@ -2,6 +2,7 @@
 
 import itertools
 
+import msgspec
 import pytest
 
 from appliance.raft.ballot import SPENT
@@ -28,6 +29,7 @@ from appliance.words.ids import Monotonic
 from appliance.words.quorum import liars_borne, quorum, reached
 from appliance.words.settings import Consensus
 from tests.unit.raft.bench import (
+    HEARTBEAT,
     T0,
     TIMEOUT,
     Bench,
@@ -453,3 +455,70 @@ def test_those_that_lose_touch_with_the_leader_stand_soon_and_one_after_another(
     assert min(later - earlier for earlier, later in itertools.pairwise(waits)) >= STAGGER / 2
     followers[0].met("a", bench.now)
     assert election_due(followers[0]) >= bench.now + TIMEOUT, "only the network had a fault"
+
+
+# --- a node whose term is later than its leader's ---------------------------------------------------------------------
+
+
+def late_from_0_1(term: int, voted_for: str | None) -> Bench:
+    """Return a cluster in which a and b have elected a in term 4, while c was down in a later term of version 0.1."""
+    bench = Bench(3, states={"a": HardState(3), "b": HardState(3), "c": HardState(term, voted_for)})
+    bench.down = {"c"}
+    bench.stand("a")
+    assert (bench.nodes["a"].settled, bench.nodes["a"].term) == (True, 4)
+    return bench
+
+
+@pytest.mark.parametrize("voted_for", [None, "c"])
+@pytest.mark.parametrize("term", [5, 900])
+def test_a_node_with_a_later_term_of_version_0_1_signs_for_the_leader(term: int, voted_for: str | None) -> None:
+    bench = late_from_0_1(term, voted_for)
+    bench.down = {"b"}
+    bench.pass_time(2 * HEARTBEAT)
+    bench.propose("a", b"x")
+    assert bench.data("c") == [b"x"]
+
+
+@pytest.mark.parametrize(("term", "voted_for"), [(5, None), (900, "c"), (7, "a")])
+def test_a_node_with_a_later_term_of_version_0_1_helps_to_elect_a_leader(term: int, voted_for: str | None) -> None:
+    bench = late_from_0_1(term, voted_for)
+    bench.down = {"a"}
+    bench.pass_time(30 * TIMEOUT)
+    (leader,) = bench.leaders() - {"a"}
+    bench.propose(leader, b"x")
+    assert bench.data("c") == [b"x"]
+
+
+@pytest.mark.parametrize("stored_by_0_2", [False, True])
+def test_a_term_of_version_0_1_is_kept_once_the_node_has_signed_a_vote_in_it(stored_by_0_2: bool) -> None:
+    raft = core("c", 3, state=HardState(9, "b" if stored_by_0_2 else None))
+    if not stored_by_0_2:
+        raft.step("b", request(raft, "b", 9), T0)
+        assert granted(raft) == [True]
+    follow(raft, "a", 4)
+    assert raft.is_ahead
+
+
+def test_a_node_that_campaigned_in_vain_gets_an_election_and_signs_again() -> None:
+    bench = led(3)
+    disk = bench.disks["c"]
+    risen = signed(Claim("trial", bench.nodes["c"].voters.key, BEGINNING, 2, "c"), "b", "c")
+    disk.state = msgspec.structs.replace(disk.state, term=2, voted_for="c", risen=risen)
+    bench.start("c")
+    bench.pass_time(4 * HEARTBEAT)
+    (leader,) = bench.leaders()
+    bench.down = {"a", "b"} - {leader}
+    bench.propose(leader, b"x")
+    assert bench.data("c") == [b"x"]
+
+
+def test_a_leader_starts_one_transfer_a_term_for_a_later_certificate_and_none_for_a_forged_one() -> None:
+    bench = led(3)
+    a = bench.nodes["a"]
+    bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
+    proposes = []
+    for term, signers in [(2, "c"), (1, "bc"), (2, "bc"), (3, "bc")]:
+        a.step("c", signed(Claim("trial", a.voters.key, BEGINNING, term, "c"), *signers), bench.now)
+        proposes.append(a.propose(b"x", bench.now) is not None)
+        bench.pass_time(2 * TIMEOUT)
+    assert proposes == [True, True, False, True]

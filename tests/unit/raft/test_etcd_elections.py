@@ -204,6 +204,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     risen = signed(Claim("trial", c.voters.key, BEGINNING, 2, "c"), "b", "c")
     stuck.state = msgspec.structs.replace(stuck.state, term=2, voted_for="c", risen=risen)
     bench.start("c")
+    bench.lost = lambda _sender, to, message: to == "a" and message == risen  # a leader of 0.2 ignores it
     bench.propose("a", b"x")
     bench.pass_time(2 * HEARTBEAT)
     assert (bench.leaders(), bench.data("c")) == ({"a"}, [b"x"])

@@ -4,8 +4,9 @@ import copy
 
 import pytest
 
+from appliance.raft import membership
 from appliance.raft.memory import LostEntries, Memory
-from appliance.raft.messages import NOTHING, Alive, Claim
+from appliance.raft.messages import NOTHING, Alive, Claim, Proof
 from appliance.raft.tally import ElectionOutcome, Tally
 from tests.simulation.raft.disk import Disk
 from tests.unit.raft.bench import HEARTBEAT, TIMEOUT, Bench, leading, led, members, signed
@@ -156,3 +157,53 @@ def test_forgetful_voters_count_as_liars_unless_all_give_their_vote(
     for voter in sound + forgetful:
         tally.record(voter, True, forgetful=voter in forgetful)
     assert tally.outcome is outcome
+
+
+def empty_to_join(bench: Bench, name: str) -> None:
+    """Start a node with an empty folder and ``join = true``."""
+    bench.replace_disk(name, Disk(membership.of(bench.nodes.keys() - {name})))
+
+
+def test_an_emptied_node_that_joins_does_not_vote_on_an_old_certificate() -> None:
+    bench = Bench(3)
+    bench.lost = lambda _sender, to, message: to == "c" and isinstance(message, Proof) and message.claim.kind == "sure"
+    bench.stand("a")  # c has seen no commit certificate, so it can't notice what b forgets
+    bench.down, bench.lost = {"c"}, lambda _sender, _to, _message: False
+    bench.propose("a", b"on a and b")
+    empty_to_join(bench, "b")
+    bench.down = {"a"}
+    for _ in range(2):
+        bench.pass_time(10 * TIMEOUT)
+        assert bench.leaders() <= {"a"}
+        bench.start("b")
+    bench.down = set()
+    bench.pass_time(10 * TIMEOUT)
+    assert bench.data("b") == bench.data("c") == [b"on a and b"]
+    (leader,) = bench.leaders()
+    bench.down = {leader}
+    bench.pass_time(10 * TIMEOUT)
+    assert bench.leaders() - {leader}, "b votes again once a leader has filled its log"
+
+
+def test_an_emptied_node_that_joins_does_not_vote_on_its_old_promotion() -> None:
+    bench = settled(2, guarded=True)
+    bench.join("c")
+    empty_to_join(bench, "c")
+    bench.nodes["a"].add("c", "c", bench.now)
+    bench.pass_time(2 * TIMEOUT)
+    bench.down = {"b"}
+    bench.propose("a", b"on a and c")
+    empty_to_join(bench, "c")
+    bench.down = {"a"}
+    bench.sent.clear()
+    bench.pass_time(10 * TIMEOUT)
+    assert "c" in bench.nodes["c"].voters.voters
+    assert not any(sender == "c" and getattr(message, "granted", False) for sender, _, message in bench.sent)
+
+
+def test_two_members_get_over_the_loss_of_the_disk_of_one_that_joined() -> None:
+    bench = settled(2)
+    empty_to_join(bench, "b")
+    bench.start("a")
+    bench.pass_time(10 * TIMEOUT)
+    assert bench.data("b") == [b"1", b"2"]

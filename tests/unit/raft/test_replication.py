@@ -157,6 +157,8 @@ def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
     bench.stand("b")  # c votes for it, and the vote is lost
     assert (bench.nodes["c"].term, bench.nodes["b"].role) == (2, Role.CANDIDATE)
     bench.down = {"b"}
+    risen = bench.disks["c"].state.risen
+    bench.lost = lambda _sender, _to, message: message == risen  # else a would transfer leadership
     bench.pass_time(HEARTBEAT)
     bench.sent.clear()
     bench.propose("a", b"x")

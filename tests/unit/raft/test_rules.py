@@ -122,6 +122,15 @@ def test_who_forsakes_a_leader_lets_another_stand() -> None:
     assert granted(raft) == [False, True]
 
 
+def test_a_restored_lease_protects_the_leader_again() -> None:
+    raft = core("a", 3)
+    follow(raft, "b", 1)
+    raft.forsake()
+    raft.restore_lease()
+    raft.step("c", request(raft, "c", 2, trial=True), T0)
+    assert granted(raft) == [False]
+
+
 def test_a_leader_that_only_says_that_it_lives_is_left_after_two_periods() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
