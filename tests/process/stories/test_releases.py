@@ -3,6 +3,7 @@
 ``clean`` was stopped, ``killed`` ended by kill -9 while a finished update waited to be sent.
 """
 
+import csv
 import json
 import re
 import subprocess
@@ -69,7 +70,8 @@ def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -
         common = ["--common"] if is_signed and ".own" not in kept.suffixes else []
         table = cluster.folder / "node1/loans.csv"
         cluster.call("model", "predict", version, table, "--study", study_name, "--out", again, *common)
-        assert again.read_text() == kept.read_text()
+        # The last bits of a float32 result depend on the processor.
+        assert cells(again) == pytest.approx(cells(kept), rel=1e-5, abs=1e-5), kept.name
 
     lists = re.findall(
         rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
@@ -107,6 +109,12 @@ def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None
     assert unsigned is not None
     assert 0 < int(unsigned[1]) <= trained
     assert re.search(r"versions 0 to \d+, the last of", evidence)
+
+
+def cells(table: Path) -> list[str | float]:
+    """Return all cells of a CSV file; those without quotes as numbers."""
+    with table.open(newline="") as file:
+        return [cell for row in csv.reader(file, quoting=csv.QUOTE_NONNUMERIC) for cell in row]
 
 
 def who_approved(view: dict[str, Any]) -> list[str]:
