@@ -71,7 +71,8 @@ def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -
         table = cluster.folder / "node1/loans.csv"
         cluster.call("model", "predict", version, table, "--study", study_name, "--out", again, *common)
         # The last bits of a float32 result depend on the processor.
-        assert cells(again) == pytest.approx(cells(kept), rel=1e-5, abs=1e-5), kept.name
+        expected = [cell if isinstance(cell, str) else pytest.approx(cell, rel=1e-5, abs=1e-5) for cell in cells(kept)]
+        assert cells(again) == expected, kept.name
 
     lists = re.findall(
         rb"-----BEGIN X509 CRL.*?END X509 CRL-----", (cluster.folder / "node1/state/trust.pem").read_bytes(), re.DOTALL
