@@ -108,9 +108,6 @@ def test_no_file_and_no_text(tmp_path: Path) -> None:
         ("[models]\nkept = 9\n", "models.kept: not a known key; did you mean keep?"),
         ("[logging]\nlevel = 'all'\n", 'logging.level: must be one of "debug", "info", "warning", "error"'),
         pytest.param(
-            f"[data.a]\npath{'.a' * 2_000} = 3\n", "data.a.path: must be a path, and is a table", id="deep-table"
-        ),
-        pytest.param(
             f"[trainer]\nthreads = 0x{'f' * 6000}\n",
             "trainer.threads: must be a whole number <= 9223372036854775807",
             id="long-hexadecimal",
@@ -119,6 +116,14 @@ def test_no_file_and_no_text(tmp_path: Path) -> None:
 )
 def test_a_key_that_is_wrong_by_itself(tmp_path: Path, addition: str, problem: str) -> None:
     assert _refused(tmp_path, WHOLE + addition) == problem
+
+
+def test_a_very_deep_table(tmp_path: Path) -> None:
+    """The tomllib of recent patch releases refuses so long a key itself."""
+    assert _refused(tmp_path, WHOLE + f"[data.a]\npath{'.a' * 2_000} = 3\n") in {
+        "data.a.path: must be a path, and is a table",
+        "is not valid TOML: hundreds of lists or tables in one another",
+    }
 
 
 @pytest.mark.parametrize(
