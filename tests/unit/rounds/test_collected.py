@@ -1,6 +1,5 @@
 """What a round has collected."""
 
-import dataclasses
 
 import msgspec
 
@@ -11,6 +10,7 @@ from appliance.rounds.collected import Collected, WayBack
 from appliance.words.ids import Monotonic, digest_of
 from appliance.words.messages import Finished
 from appliance.words.models import MOST_SAMPLES, GlobalModel
+from appliance.words.settings import Privacy
 from tests.unit.rounds.entries import agenda, chair, model
 
 NOW = Monotonic(0.0)
@@ -55,13 +55,15 @@ def test_whatever_samples_updates_claim_the_committed_entry_can_be_read() -> Non
 def test_what_a_study_has_told_of_a_row_never_becomes_less() -> None:
     """An absent site lags behind, and a rollback takes nothing back."""
     collected, _ = _opened()
-    collected.agenda = dataclasses.replace(collected.agenda, head=model(0, epsilon=1.5))
+    collected.agenda = agenda(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
     collected.hear("node1", Finished(1, 1, epsilon=1.2))
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.5
     collected.hear("node2", Finished(1, 1, epsilon=1.8))
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
     collected.back = WayBack(model(0), "it was better")
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
+    collected.hear("node2", Finished(1, 1, epsilon=99.0))
+    assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 2.0, "followers would reject more"
 
 
 def test_an_entry_names_the_key_of_the_updates_that_it_is_made_of() -> None:
