@@ -103,6 +103,7 @@ nightly: $(READY)
 	for each in "--size 4" "--size 5" "--size 7 --liars 2" "--size 8 --liars 2" "--size 10 --liars 3"; do \
 		$(BIN)/python -m tests.simulation.raft.liars --seeds 4000 --processes 2 $$each || exit 1; done
 	$(BIN)/python -m tests.virtual.chaos --histories 5000
+	$(BIN)/python -m tests.virtual.byzantine --histories 2000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/virtual/test_every_write.py
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2

@@ -37,7 +37,7 @@ from appliance.words.requests import (
     Steer,
     read_demand,
 )
-from appliance.words.settings import Privacy, Rounds
+from appliance.words.settings import Consensus, Privacy, Rounds
 from tests.virtual.chaos import _memory
 from tests.virtual.cluster import running
 from tests.virtual.forgery import change_field
@@ -198,6 +198,7 @@ async def _play(seed, folder):
     is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and how == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
     settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}
+    settings["consensus"] = Consensus(heartbeat_interval_s=0.6, election_timeout_s=1.8)  # heartbeats cost the most
     async with running(folder, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
         await cluster.reaches(2)
         if name == "study":
