@@ -56,6 +56,7 @@ class Signing:
         self._fetched = Throttle(FETCH_EVERY_S)
         self._logged = Throttle(LOG_INTERVAL_S)
         self._objection: tuple[Term, Objection] | None = None
+        self._is_opposed = False
         self._position: tuple[Term, Index] = 0, 0
         self._stalled_since = shells.clock()
 
@@ -116,8 +117,12 @@ class Signing:
         if self._objection and (self._objection[0], self._objection[1].index) <= position:
             self._objection = None
         is_late = now - self._stalled_since >= COMMIT_TIMEOUT_S + 2 * self._core.transfer.seconds
-        if self._objection is not None and (is_late or self._objection[1].is_invalid):
+        was_opposed = self._is_opposed
+        self._is_opposed = self._objection is not None and (is_late or self._objection[1].is_invalid)
+        if self._is_opposed:
             self._shells.consensus.forsake()
+        elif was_opposed:
+            self._shells.consensus.restore_lease()
         elif is_late and self._core.leader == self._core.node:
             self._stalled_since = now
             log.warning("too few members sign entry %d, so this node resigns; see their logs", position[1] + 1)
@@ -135,4 +140,4 @@ class Signing:
         if not objection.is_invalid and self._shells.clock() - self._stalled_since < REPORT_AFTER_S:
             return {}
         text = f"this node does not sign entry {objection.index} of the leader {self._core.leader}: {objection.reason}"
-        return {"validation": f"{text}; if too few members sign it, they elect another leader"}
+        return {"validation": text}

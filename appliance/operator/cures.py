@@ -65,6 +65,7 @@ FAULTS = {
         "restart {node}.",
     ),
     "signing": Cure("Until then one node fewer may fail. If this lasts, start an election.", "p2pfl-node resign"),
+    "validation": Cure("If too few members sign, they elect another leader. If this repeats, read the leader's log."),
     "study": Cure("Mend the file that studies.first names. {node} tries again by itself.", CHECK),
 }
 """For each part of a node that reports faults. A cure has no sentence if the fault itself says what to do."""

@@ -227,12 +227,16 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
             verify(tmp_path, forgery, root)
 
 
-@pytest.mark.parametrize(("name", "why"), [("plain", "is of another study"), ("toy", "budget of epsilon 1,")])
+@pytest.mark.parametrize(
+    ("name", "protocol", "why"),
+    [("plain", 2, "is of another study"), ("toy", 2, "another study of this name"), ("toy", 1, "budget of epsilon 1,")],
+)
 @on_virtual_time
-async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, why: str) -> None:
+async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, protocol: int, why: str) -> None:
     """No key is needed: one file gives the study and its approvals, another one the versions."""
     private = Privacy(trusted_sites=True, epsilon=1.0)
-    async with running(tmp_path, nodes=4, privacy=private, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
+    rounds = Rounds(last=2, interval_s=0.0)
+    async with running(tmp_path, nodes=4, privacy=private, rounds=rounds, protocol=protocol) as cluster:
         await cluster.reaches(3)
         await cluster.run(1)
         first = json.loads(await cluster["node1"].evidence("toy"))
