@@ -80,7 +80,8 @@ watch = "auroc"
         ('name = "s"\n[task.options]\nsince = 2024-01-31', f"{OPTIONS}; a date is a text in quotes"),
         ('name = "s"\n[task.options]\nmost = inf', OPTIONS),
         ('name = "s"\n[task.options]\nmost = 0xffffffffffffffffffff', OPTIONS),
-        pytest.param(f'name = "s"\n[task.options]\na{".a" * 2000} = 1', OPTIONS, id="deep-options"),
+        # The tomllib of recent patch releases refuses a key of more than 1,000 parts itself.
+        pytest.param(f'name = "s"\n[task.options]\na{".a" * 990} = 1', OPTIONS, id="deep-options"),
         pytest.param(
             f'name = "s"\n[task.options]\nnote = "{"x" * 17_000}"',
             "is longer than 16 KiB: every member keeps it in its log; shorten task.options",
