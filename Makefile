@@ -19,9 +19,10 @@ KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # What runs on other Pythons. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
-WITHOUT_TORCH := tests/process/test_numpy_sites.py $(addprefix tests/unit/,cli/test_commands.py config exchange/envelopes \
-	http mesh node operator site steering systemd trainer/tables/test_reading.py trainer/tables/test_trees.py words) \
-	--ignore-glob '*_page.py'
+WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
+	tests/unit/cli/test_commands.py::test_every_command_explains_itself \
+	$(addprefix tests/unit/,config exchange/envelopes http mesh node operator site steering systemd words) \
+	tests/unit/trainer/tables/test_reading.py tests/unit/trainer/tables/test_trees.py
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
