@@ -121,16 +121,14 @@ def export(
     content = api.model(entry)
     notes = _notes(entry, config.cluster.name, form)
     if form == "torch":
-        import torch  # noqa: PLC0415 - takes a second
-
         from appliance.trainer import tasks  # noqa: PLC0415 - loads PyTorch, too
         from appliance.trainer.own.answering import kept_for  # noqa: PLC0415 - loads PyTorch, too
-        from appliance.trainer.serving import program_of  # noqa: PLC0415 - loads PyTorch, too
+        from appliance.trainer.serving import TORCH_VERSION, program_of  # noqa: PLC0415 - loads PyTorch, too
 
         learned = api.study(entry.study).study
         settings = learned.task
         # PyTorch does not promise that one version loads the programs of another.
-        more = {"task": settings, "torch": str(torch.__version__), **({"warning": _OWN} if own else {})}
+        more = {"task": settings, "torch": TORCH_VERSION, **({"warning": _OWN} if own else {})}
         notes = _notes(entry, config.cluster.name, form, **more)
         kept = kept_for(_trainers_folder(config), entry.study, entry.digest) if own else None
         if settings.data not in config.data:

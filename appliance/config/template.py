@@ -64,8 +64,8 @@ def section(name: str, content: Struct, shown: tuple[str, ...] = ()) -> str:
     return _table(name, fields) if fields else ""
 
 
-def _cluster_options(config: Config) -> dict[str, object]:
-    options: dict[str, object] = {"join": True} if config.cluster.join else {}
+def _cluster_options(config: Config) -> "dict[str, Value]":
+    options: dict[str, Value] = {"join": True} if config.cluster.join else {}
     return options if config.cluster.protocol == 1 else {**options, "protocol": config.cluster.protocol}
 
 

@@ -13,6 +13,8 @@ from appliance.trainer.own.answering import Answers, OwnAnswer, network_of
 from appliance.trainer.task import Samples, Task
 from appliance.words.errors import OperatorError
 
+TORCH_VERSION = str(torch.__version__)
+
 _CHECKED_WITH = (1, 2, 7)
 """Batch sizes for checking the program."""
 _LARGEST_BATCH = 2**40

@@ -20,6 +20,7 @@ from tests.virtual.operators import ask
 def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
     consensus = cluster[name]._shells.consensus
     assert isinstance(consensus, ConsensusDriver)
+    consensus._raft._validate = lambda _: None  # a Byzantine leader does not validate its own entries
     return consensus
 
 
