@@ -1,7 +1,7 @@
 """Checks a file that "p2pfl-node evidence" wrote, offline. Needs Python 3.11 and the package cryptography alone.
 
 The root of trust is the CA's certificate and the names of the founding members. Take neither from the member that gave
-you the file. With --founders, exit status 0 means that everything in the file is signed and leads back to that root.
+you the file. With --founders, exit status 0 means that all that the output calls verified leads back to that root.
 Without it, 0 only means that the file is consistent with itself: any one member can write such a file.
 """
 
@@ -284,6 +284,9 @@ class Audit:
         if request["request"] in self._requests:
             return  # nodes ignore a replayed request, too
         self._requests.add(request["request"])
+        # A second start, or a decision before the start, belongs to a deleted study with the same settings.
+        is_in_order = is_start != bool(self._initial) or not self._is_anchored
+        demand(f"entry {index}: the signed start of the study is missing before it, or repeated", holds=is_in_order)
         if is_start:
             self._initial.append(change["first"])
         self.decisions[by] = is_start or change["approves"]  # to start a study is to approve it

@@ -107,7 +107,7 @@ class Conductor:
         self.conditions = Conditions()
         self.protocols = Protocols(core, shells.mesh, self.conditions)
         self.signing = Signing(core, shells, errands, cluster, self._sums, fetch=self._fetch)
-        self.upgrade = Upgrade(core, shells, errands, cluster, self.signing.has_signed)
+        self.upgrade = Upgrade(core, shells, errands, cluster, self.signing.may_propose)
         self.requests = Requests(
             core,
             shells,

@@ -99,6 +99,7 @@ class NodeCore:
         self.leader: NodeName | None = None
         self.leader_since = now
         """Since when ``leader`` holds: how long it has led, or how long there has been none."""
+        self._rejected_round = -1
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
@@ -250,7 +251,9 @@ class NodeCore:
         """This leader's model or sum is invalid by now, for example because its study is being deleted."""
         if self.aggregator.phase is not Phase.COMMITTING:
             return []
-        note = Note("info", f"the result of round {self.studies.next_round} is not proposed: {reason}")
+        is_repeated, self._rejected_round = self._rejected_round == self.studies.next_round, self.studies.next_round
+        text = f"the result of round {self.studies.next_round} is not proposed: {reason}"
+        note = Note("warning" if is_repeated else "info", text)
         return [note, *self.aggregator.turn_to(self._agenda(now), now), self._remove_old_models()]
 
     def _changed(self, entry: Committed, now: Monotonic) -> list[Action]:

@@ -246,8 +246,8 @@ class Requests:
     async def _demanded(self, by: NodeName, id_: RequestId, demanded: Demanded, *, is_new: bool) -> str | None:
         """Do what a site has signed; see ``_do``."""
         demand = read_demand(demanded)
-        if (demand.request, demand.by) != (id_, by) or not self._signing.has_signed(demanded):
-            return "the site that asks has not signed this"
+        if (demand.request, demand.by) != (id_, by) or not self._signing.may_propose(demanded):
+            return "the site that asks has not signed this, or its certificate is revoked or expired"
         if is_new:
             self._protocols.check(demand.change)
         if isinstance(demand.change, StartStudy) and (problem := problem_of(demand.change.study)):

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable
 
-from appliance.mesh.pki.demands import check
+from appliance.mesh.pki.demands import check, is_current
 from appliance.node.core import NodeCore
 from appliance.node.errands import Errands
 from appliance.node.shells import Shells
@@ -72,12 +72,20 @@ class Signing:
             return False
         return True
 
+    def _is_current(self, demanded: Demanded) -> bool:
+        return is_current(demanded, self._shells.credentials.trust, self._shells.wall())
+
+    def may_propose(self, demanded: Demanded) -> bool:
+        """Tell whether followers can be expected to accept a request's signature."""
+        return self.has_signed(demanded) and self._is_current(demanded)
+
     def validate(self, proposal: Proposal) -> Objection | None:
         """As ``Application.validate``."""
         core, now = self._core, self._shells.clock()
         local = Observations(
             node=core.node,
             is_signed=self.has_signed,
+            is_current=self._is_current,
             founding_protocol=self._cluster.founding_protocol,
             stored=core.stored,
             live=self._shells.consensus.live_peers(),

@@ -417,7 +417,7 @@ class Aggregator:
 
     def _opened(self, agenda: Agenda, now: Monotonic) -> Collected:
         deadline = Monotonic(now + agenda.study.rounds.deadline_s)
-        return Collected(agenda, now, deadline, missed=self._pace.missed)
+        return Collected(agenda, now, deadline, missed=self._pace.missed, members=len(self.electorate.members))
 
     def _maybe_roll_back(self, now: Monotonic) -> None:
         """Give up the open round for the rollback that was asked for. A node that hands over begins no rollback."""

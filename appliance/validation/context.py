@@ -34,6 +34,7 @@ class Observations:
 
     Attributes:
         is_signed: verifies a request's certificate and signature.
+        is_current: tells whether a request's certificate is neither revoked nor expired. Nodes may disagree on that.
         founding_protocol: the protocol with which this node's configuration founds a cluster.
         stored: the models and masked sums on this node's disk.
         live: the peers from which an authenticated message came recently.
@@ -44,6 +45,7 @@ class Observations:
 
     node: NodeName
     is_signed: Callable[[Demanded], bool]
+    is_current: Callable[[Demanded], bool]
     founding_protocol: int = 1
     stored: Container[Digest] = frozenset()
     live: Container[NodeName] = frozenset()

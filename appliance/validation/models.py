@@ -27,7 +27,9 @@ DEADLINE_FRACTION = 0.9
 
 def validate_masked_sum(entry: LockedSum, context: Context) -> None:
     """Accept the sum of the cohort that this node has verified for the next round."""
-    agenda, local = context.studies.agenda(_study(entry.study, context)), context.local
+    study, local = _study(entry.study, context), context.local
+    agenda = context.studies.agenda(study)
+    require(study.state != "finished", "the study is finished")
     require(context.studies.locked is None, "the round has a masked sum already")
     cohort = local.cohort
     if cohort is None or cohort.id != entry.roster:
@@ -63,7 +65,8 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     """Accept the study's initial model, a rollback, the result of a round, or the study's final evaluation."""
     study = _study(entry.study, context)
     agenda, head = context.studies.agenda(study), study.lineage.head
-    require(study.lineage.newest is head, "the study has had its final evaluation")
+    # A sum that was committed before the study was stopped still ends its round.
+    require(study.state != "finished" or agenda.locked is not None, "the study is finished")
     is_final = agenda.kind == "judge" and entry.rolled_back_to is None
     expected = GlobalModel(
         study=entry.study,
@@ -127,7 +130,9 @@ def _expect_unmasked(expected: GlobalModel, masked: LockedSum, context: Context)
 def _expect_sealed(entry: GlobalModel, expected: GlobalModel, agenda: Agenda, context: Context) -> GlobalModel:
     """Only the leader sees sealed updates, so what follows from them has bounds and no verifier."""
     needed = agenda.study.updates_needed(expected.members)
-    require(needed <= entry.updates <= expected.members, f"a round has {needed} to {expected.members} updates")
+    # A site that refuses the study during a round may have sent its update before.
+    decided = len(context.membership.voters.keys() & context.studies.by_name[entry.study].sites.keys())
+    require(needed <= entry.updates <= decided, f"the round must have {needed} to {decided} updates")
     require(entry.absent.keys() <= context.membership.voters.keys(), "it names a site as absent that is no voter")
     _validate_epsilon(entry.epsilon, expected.epsilon, agenda)
     return replace(
@@ -176,6 +181,8 @@ def _expect_rollback_to_best(
         expected = replace(expected, judged=entry.judged, epsilon=entry.epsilon)
     else:
         expected = replace(expected, judged=_unmasked(masked, context).metrics)
+        if context.studies.protocol == 1 and entry.members == 0:  # as version 0.2 writes it
+            expected = replace(expected, members=0)
     because = ""
     if entry.judged is not None and agenda.kind != "judge":
         absent, members = (None, 1) if masked is None else (frozenset(masked.absent), masked.voters)

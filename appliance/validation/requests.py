@@ -1,7 +1,7 @@
 """Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
 from appliance.validation.context import Context
-from appliance.validation.rules import require
+from appliance.validation.rules import require, wait_for
 from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, news_in
 from appliance.words.requests import AcceptProtocol, AddMember, Demanded, Promote, ProtocolUpgrade, read_demand
 
@@ -18,6 +18,7 @@ def validate_request(signed: Demanded, context: Context) -> None:
     require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
     is_learner = request.by in context.membership.learners
     require(is_learner or not isinstance(request.change, Promote), f"{request.by} is not a learner")
+    wait_for(context.local.is_current(signed), f"the certificate of {request.by} is revoked or expired")
 
 
 def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
@@ -35,3 +36,4 @@ def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
         request = read_demand(signed)
         expected = node, AcceptProtocol(upgrade.protocol, context.term)
         require((request.by, request.change) == expected, f"{node} has not signed this protocol in this term")
+        wait_for(context.local.is_current(signed), f"the certificate of {node} is revoked or expired")

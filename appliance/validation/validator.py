@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from appliance.raft.membership import membership_of
+from appliance.raft.membership import encode_membership, membership_of
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Objection, Proposal
 from appliance.rounds.studies import Studies
@@ -54,7 +54,9 @@ def _validate_entry(entry: Entry, context: Context) -> None:
         require(entry.data == context.leader.encode(), "it names another leader")
         return
     if entry.kind == "members":
-        validate_membership(membership_of(entry), context)
+        membership = membership_of(entry)
+        require(entry.data == encode_membership(membership), "its encoding is not canonical")
+        validate_membership(membership, context)
         return
     found = read_entry(entry.data) if entry.kind == "data" else None
     require(isinstance(found, ProtocolUpgrade) or not context.is_founding, "the protocol must be committed first")

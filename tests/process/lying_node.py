@@ -72,6 +72,7 @@ class Liar:
             self._told()
         elif node._core.is_leading and self._lied_in != node._core.term and self.lie in {UNREADABLE, FOR_OTHERS}:
             self._lied_in = node._core.term
+            consensus._raft._validate = lambda _: None
             work = self._propose_unreadable(consensus) if self.lie == UNREADABLE else self._speak_for(node, consensus)
             node._conductor._errands.keep(work)
 

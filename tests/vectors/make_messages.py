@@ -36,6 +36,8 @@ from appliance.words.messages import (
     ToLeader,
     ToParticipant,
     Update,
+    UpgradeSigned,
+    UpgradeWanted,
 )
 from appliance.words.models import GlobalModel, LockedSum, Metrics
 from appliance.words.requests import (
@@ -43,8 +45,10 @@ from appliance.words.requests import (
     Committed,
     Decide,
     Demanded,
+    Finalize,
     Guard,
     Part,
+    ProtocolUpgrade,
     RemoveMember,
     Request,
     RollBack,
@@ -73,6 +77,7 @@ REQUESTS: tuple[Request, ...] = (
     AddMember("node5", "10.0.0.5"),
     RemoveMember("node5"),
     Guard(),
+    Finalize(),
 )
 DEMANDED = Demanded(1.8e9, b"content", b"certificate", b"signature")
 Message = (
@@ -91,6 +96,8 @@ MESSAGES: dict[str, list[Message]] = {
         ResignWanted(term=3),
         *(Asked(ID, request) for request in (*REQUESTS, DEMANDED)),
         Answered(ID, "there is no study loans"),
+        UpgradeWanted(term=3, protocol=2),
+        UpgradeSigned(term=3, signed=DEMANDED),
         SnapshotWanted(term=3),
         SnapshotReply(term=3, snapshot=b"snapshot"),
         HandedOn(memoryview(b"envelope")),
@@ -155,6 +162,7 @@ MESSAGES: dict[str, list[Message]] = {
         Committed(ID, "node1", 1.8e9, Steer("loans", "delete")),
         LockedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 5, {"node4": "late"}, 4.5),
         DEMANDED,
+        ProtocolUpgrade(2, {"node1": DEMANDED}),
         Part(ID, start=900, is_last=True, content=b"content"),
         GlobalModel(
             *("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.5, "tabular 1", 2),

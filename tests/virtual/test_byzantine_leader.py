@@ -4,13 +4,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from appliance.mesh.pki.demands import sign
 from appliance.raft.membership import Membership, encode_membership
 from appliance.words.models import LockedSum
+from appliance.words.requests import Demand, RemoveMember
 from appliance.words.settings import Privacy, Rounds
 from tests.virtual.byzantine import ATTACKS, ELSEWHERE, Adversary, encoded, play
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
+from tests.virtual.test_credentials import run
 
+CA_END = b"-----END CERTIFICATE-----\n"
 SUM = Privacy(exchange="sum")
 BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
 
@@ -112,3 +116,20 @@ async def test_a_leader_cannot_change_the_metrics_or_the_epsilon_of_a_sum(tmp_pa
         await cluster.until(lambda: adversary.forged)
         await cluster.advances(2)
         assert not [each for each in cluster.lineage if each.epsilon or (each.judged and each.judged.auroc == 0.987654)]
+
+
+@on_virtual_time
+async def test_a_request_signed_with_a_revoked_key_is_not_committed(tmp_path):
+    async with running(tmp_path) as cluster:
+        adversary = await leader_of(cluster)
+        victim = min(cluster.configs.keys() - {adversary.name})
+        stolen = cluster[victim]._shells.credentials.identity
+        cluster.kill(victim)
+        run("revoke", cluster.folder / "c" / "ca", victim)
+        for node in cluster.up.values():
+            node._shells.credentials.take_list(
+                (cluster.folder / "c" / "ca" / "ca.pem").read_bytes().partition(CA_END)[2]
+            )
+        await adversary.propose(*encoded(sign(Demand(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl")))
+        await cluster.advances(2)
+        assert not any(node.members().removals for node in cluster.up.values())

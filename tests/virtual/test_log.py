@@ -49,13 +49,14 @@ async def test_a_healthy_cluster_logs_one_line_a_round_and_node(tmp_path: Path) 
     assert len(begins) == 4, "its start, two approvals, and what the trainer reads for it"
     assert [text for text in own if not text.startswith("round ")] == [
         f"{first} leads term 1",
+        "the cluster uses protocol 2",
         f"{second} leads term 2, after {first}",
         f"{restarted} ends: stopped by its operator",
         f"{stopped} ends: stopped by its operator",
         f"{second}'s period is over: {third} leads term 3",
     ]
-    assert len(own) == ROUNDS + 1 + 5
-    assert len(_said(cluster)) <= (ROUNDS + 15) * len(cluster.configs)
+    assert len(own) == ROUNDS + 1 + 6
+    assert len(_said(cluster)) <= (ROUNDS + 16) * len(cluster.configs)
 
 
 @on_virtual_time

@@ -312,3 +312,13 @@ def _lose(cluster: Cluster, name: NodeName) -> Absent:
     cluster[name]._shells.participant_work._updates.drop()
     cluster.files_are_damaged()
     return Absent("it was damaged", damaged=True)
+
+
+@on_virtual_time
+async def test_the_rollback_that_the_metrics_of_a_sum_call_for_is_committed(tmp_path, monkeypatch):
+    """The toy task never gets worse, so all nodes are told that version 4 does."""
+    monkeypatch.setattr("appliance.rounds.best.Best.fallen", lambda _, head, __: "worse" * (head.version == 4))
+    async with running(tmp_path, nodes=4, privacy=Privacy("sum")) as cluster:
+        await cluster.reaches(6, within_s=30)
+        assert [each.because for each in cluster.lineage if each.rolled_back_to is not None] == ["worse"]
+        assert len(cluster.invariants.leaders) == 1

@@ -1,5 +1,7 @@
 """Operators' demands are signed by their own node, so that no leader can make one up for another site."""
 
+from datetime import datetime
+
 import msgspec
 from cryptography import x509
 
@@ -21,7 +23,7 @@ def sign(demand: Demand, identity: NodeIdentity, cluster: str) -> Demanded:
 def check(demanded: Demanded, trust: Trust, cluster: str) -> Demand:
     """Return what a site wants. Raises RemoteError unless that site has signed it.
 
-    As with votes, neither expiry nor revocation counts: else nodes would differ in what they commit.
+    Neither expiry nor revocation counts here, so that all nodes admit the same entries to their logs.
     """
     demand = read_demand(demanded)
     try:
@@ -33,6 +35,12 @@ def check(demanded: Demanded, trust: Trust, cluster: str) -> Demand:
     if not has_signed(certificate, demanded.signature, _content(cluster, demanded.content)):
         raise RemoteError("a demand that its site has not signed")
     return demand
+
+
+def is_current(demanded: Demanded, trust: Trust, now: datetime) -> bool:
+    """Tell whether the certificate of a request that has passed ``check`` is neither revoked nor expired."""
+    certificate = x509.load_der_x509_certificate(demanded.certificate)
+    return certificate.serial_number not in trust.revoked and now <= certificate.not_valid_after_utc
 
 
 def _content(cluster: str, content: bytes) -> bytes:

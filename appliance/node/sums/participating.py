@@ -59,6 +59,8 @@ class SumsParticipating:
         self._unlock = Retry(first_s=1.0, most_s=10.0)
         self._secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._opening: bytes = b""
+        self._without_shares: bytes = b""
+        """The others rely on a share holder to verify the seeds. For this sum, this node is one and can't."""
         self.opened: tuple[LockedSum, Opened | SpoiltSumError] | None = None
         """The newest sum that this node has opened, and what was in it."""
 
@@ -244,6 +246,8 @@ class SumsParticipating:
 
         def check_and_open() -> Opened:
             held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
+            if held is None and self._core.node in locked.holders:
+                self._without_shares = locked.roster
             for lock, share in zip(locks, () if held is None else held.shares, strict=False):
                 if check_of(lock) != share[:CHECK_BYTES]:
                     raise RemoteError("sum: a lock is another one than its member dealt shares of")
@@ -280,7 +284,7 @@ class SumsParticipating:
     @property
     def unmasked(self) -> Unmasked | None:
         """As ``Observations.unmasked``."""
-        if self.opened is None:
+        if self.opened is None or self.opened[0].roster == self._without_shares:
             return None
         locked, result = self.opened
         if isinstance(result, SpoiltSumError):

@@ -20,7 +20,7 @@ def validator(node, is_missing=lambda _: False):
         )
         studies = Studies()
         studies.removals = {name: [name] for name in names}
-        local = Observations(node, lambda _: False, live=names)
+        local = Observations(node, lambda _: False, lambda _: False, live=names)
         entries = [entry for entry in proposal.entries if entry.kind != "data"]
         missing = (Objection(entry.index, "missing", False) for entry in proposal.entries if is_missing(entry))
         return validate(replace(proposal, unapplied=(), entries=entries), studies, local) or next(missing, None)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from appliance.words import fields, messages
 from appliance.words.entries import read_entry
 from appliance.words.errors import RemoteError
-from appliance.words.requests import Change, Demanded, RemoveMember, Request
+from appliance.words.requests import Decide, Demanded, Request, StartStudy, Steer
 from tests.vectors.make_messages import FILE, MESSAGES, Message, name_of
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
@@ -38,8 +38,8 @@ def test_each_message_has_a_vector() -> None:
     listed = {name for family in VECTORS.values() for name in family}
     kinds = {kind.__name__ for kind in fields.Message.__subclasses__()} - {"Asked"}
     asked = {f"Asked {kind.__name__}" for kind in (*get_args(Request), Demanded)}
-    committed = {f"Committed {kind.__name__}" for kind in get_args(Change) if kind is not RemoveMember}
-    assert listed == kinds | asked | committed | {"GlobalModel", "LockedSum", "Demanded", "Part"}
+    committed = {f"Committed {kind.__name__}" for kind in (StartStudy, Decide, Steer)}
+    assert listed == kinds | asked | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
 
 
 @pytest.mark.parametrize(("family", "message"), CASES, ids=[name_of(message) for _, message in CASES])

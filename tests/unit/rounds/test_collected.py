@@ -1,6 +1,5 @@
 """What a round has collected."""
 
-
 import msgspec
 
 from appliance.aggregation.validation import check_samples

@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import zlib
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from appliance.words.requests import (
     AddMember,
     AuthorizeRollback,
     Committed,
+    Decide,
     Demand,
     Demanded,
     Promote,
@@ -78,7 +80,7 @@ def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, *
         digest = next((each.study.digest for each in started if isinstance(each, StartStudy)), [*digests, M[0]][0])
         is_unbound = lambda each: isinstance(each, GlobalModel) and not each.study_digest  # noqa: E731
         entries = [replace(each, study_digest=digest) if is_unbound(each) else each for each in entries]
-    local = Observations("b", lambda request: request.signature == b"valid", stored=M)
+    local = Observations("b", lambda request: request.signature == b"valid", lambda _: True, stored=M)
     proposal = Proposal(1, "a", members, is_bootstrap, [*map(entry_of, before)], [*map(entry_of, entries)])
     objection = validate(proposal, studies, dataclasses.replace(local, **observed))
     assert studies.encode() == state
@@ -95,7 +97,8 @@ def model(version, **changes):
 
 
 def started(study):
-    return [signed("a", StartStudy(study, FirstModel(M[0]))), model(0)]
+    approvals = [signed(node, Decide("s", study.digest, True)) for node in "bcd"]
+    return [signed("a", StartStudy(study, FirstModel(M[0]))), *approvals, model(0)]
 
 
 def rollback(version, target, **changes):
@@ -149,6 +152,7 @@ SUM_TO_BEST = rollback(4, 2, judged=BAD, because=fallen(THREE_SUMS, 3, "d"))
 ABANDONED = rollback(1, 0, because="too few")
 OTHER_BASE = rollback(3, 0, base=M[1], because="a site is gone")
 ONE_SUM_LESS = [*started(SUMMED), model(1), masked(cohort(2)), rollback(2, 1, because="too few")]
+STOP = signed("c", Steer("s", "stop"))
 ONCE = signed("c", PAUSE)
 STALE, FEW = cohort(term=0), cohort(members=ALL[:2], holders=ALL[:2])
 FOUNDING = {"protocol": 1, "founding_protocol": 2}
@@ -193,6 +197,9 @@ CASES = {
     "two removals at once": case(INVALID, signed("c", RemoveMember("c")), of("ab")),
     "demotion": case(INVALID, of("abc").with_learner("d", "d")),
     "other address": case(INVALID, replace(FOUR, voters={**FOUR.voters, "d": "x"})),
+    "compressed membership": case(
+        INVALID, Entry(1, 1, "members", zlib.compress(encode_membership(WITH_LEARNER))), protocol=1
+    ),
     "same members": case(INVALID, FOUR),
     "BFT mode on": case(VALID, FOUR, members=of("abcd", guarded=False)),
     "BFT mode off": case(INVALID, of("abcd", guarded=False)),
@@ -200,6 +207,8 @@ CASES = {
     "request": case(VALID, ONCE),
     "request with a false signature": case(INVALID, signed("c", PAUSE, b"false")),
     "request of a node that is no member": case(INVALID, signed("e", PAUSE)),
+    "request with a revoked certificate": case(UNVERIFIED, ONCE, is_current=lambda _: False),
+    "upgrade with a revoked certificate": case(UNVERIFIED, upgrade(), protocol=1, is_current=lambda _: False),
     "replayed request": case(INVALID, ONCE, ONCE),
     "request that 0.2 can't read": case(INVALID, AUTHORIZED, protocol=1),
     "signed addition before the upgrade": case(INVALID, signed("c", AddMember("e", "host")), protocol=1),
@@ -227,6 +236,8 @@ CASES = {
     "model of an unknown study": case(INVALID, model(0)),
     "model of a deleted study": case(INVALID, signed("c", Steer("s", "delete")), NEXT, before=TRAINED),
     "model that is not here": case(UNVERIFIED, NEXT, before=TRAINED, stored=()),
+    "model of a stopped study": case(INVALID, STOP, NEXT, before=TRAINED),
+    "updates of sites that have not approved": case(INVALID, TRAINED[0], model(0), model(1, updates=3)),
     "too few updates": case(INVALID, replace(NEXT, updates=1), before=TRAINED),
     "too many updates": case(INVALID, replace(NEXT, updates=5), before=TRAINED),
     "absent site that is no member": case(INVALID, replace(NEXT, absent={"e": "late"}), before=TRAINED),
@@ -263,6 +274,11 @@ CASES = {
     "sum of another cohort": case(UNVERIFIED, masked(cohort()), before=BEGUN, cohort=cohort(attempt=2)),
     "sum that is not here": case(UNVERIFIED, masked(cohort()), before=BEGUN, cohort=cohort(), stored=()),
     "sum of an earlier term's cohort": case(INVALID, masked(STALE), before=BEGUN, cohort=STALE),
+    "sum of a stopped study": case(INVALID, STOP, masked(cohort()), before=BEGUN, cohort=cohort()),
+    "model of a sum from before the stop": case(VALID, STOP, unmasked(1), before=MASKED, unmasked=own(1)),
+    "rollback of a leader of 0.2, without members": case(
+        VALID, replace(SUM_TO_BEST, members=0), before=FOURTH, unmasked=own(4, BAD), protocol=1
+    ),
     "second sum of a round": case(INVALID, masked(cohort()), before=MASKED, cohort=cohort()),
     "sum with too few share holders": case(INVALID, masked(FEW), before=BEGUN, cohort=FEW),
     "sum with other members": case(INVALID, masked(cohort(), members=ALL), before=BEGUN, cohort=cohort()),
