@@ -158,12 +158,12 @@ def test_nothing_at_home_makes_a_core_impure() -> None:
     assert wrong == []
 
 
-def test_only_the_nodes_core_knows_more_than_one_core() -> None:
+def test_only_the_nodes_core_and_the_validator_know_more_than_one_core() -> None:
     """Exchanges are parts of a round that can take each other's place: what they have in common is in ``rounds``."""
     wrong = [
         f"{module} imports {name}"
         for module, name in _own_imports()
-        if _part(module) in PURE - {"node.core"} and _core(name) not in {"", _core(module), "rounds"}
+        if _part(module) in PURE - {"node.core", "validation"} and _core(name) not in {"", _core(module), "rounds"}
     ]
     assert wrong == []
     assert not [module for module, name in _own_imports() if _core(module) == "rounds" and _core(name) == "exchange"]

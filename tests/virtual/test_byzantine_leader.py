@@ -14,7 +14,6 @@ from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.test_credentials import run
 
-CA_END = b"-----END CERTIFICATE-----\n"
 SUM = Privacy(exchange="sum")
 BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
 
@@ -125,11 +124,9 @@ async def test_a_request_signed_with_a_revoked_key_is_not_committed(tmp_path):
         victim = min(cluster.configs.keys() - {adversary.name})
         stolen = cluster[victim]._shells.credentials.identity
         cluster.kill(victim)
-        run("revoke", cluster.folder / "c" / "ca", victim)
+        run("revoke", "--ca", cluster.folder / "c" / "ca", victim)
         for node in cluster.up.values():
-            node._shells.credentials.take_list(
-                (cluster.folder / "c" / "ca" / "ca.pem").read_bytes().partition(CA_END)[2]
-            )
+            node.revoke((cluster.folder / "c" / "ca" / "revoked.pem").read_bytes())
         await adversary.propose(*encoded(sign(Demand(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl")))
         await cluster.advances(2)
         assert not any(node.members().removals for node in cluster.up.values())

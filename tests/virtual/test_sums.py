@@ -177,7 +177,8 @@ async def test_no_two_sums_on_one_model_have_the_updates_of_other_sites(tmp_path
 @on_virtual_time
 async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path) -> None:
     """Only the sites that have judged this model may do it again, so nobody does."""
-    async with running(tmp_path, privacy=SUM, rounds=Rounds(last=4, interval_s=0.0, deadline_s=10.0)) as cluster:
+    rounds = Rounds(last=4, quorum=5, interval_s=0.0, deadline_s=10.0)  # so the last round waits for the rollback
+    async with running(tmp_path, privacy=SUM, rounds=rounds) as cluster:
         await cluster.reaches(5)
         leader = await cluster.led()
         cluster.kill(next(name for name in cluster.configs if name != leader))
