@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -19,6 +20,16 @@ MOST_CONNECTIONS = 64
 IDLE_S = 60.0
 BODY_LIMIT = 4096
 _BACKLOG = 64
+
+
+def _is_not_shutdown_race(record: logging.LogRecord) -> bool:
+    """aiohttp reports an InvalidStateError if a handler ends just when ``shutdown_timeout`` expires."""
+    is_invalid_state = record.exc_info is not None and record.exc_info[0] is asyncio.InvalidStateError
+    return not (is_invalid_state and record.msg == "Unhandled exception")
+
+
+_server_log = logging.getLogger("aiohttp.server.local")
+_server_log.addFilter(_is_not_shutdown_race)
 
 
 def tcp_listener(key: str, host: str, port: int) -> socket.socket:
@@ -79,6 +90,7 @@ async def served(
     runner = web.AppRunner(
         application,
         access_log=None,
+        logger=_server_log,
         shutdown_timeout=0.01 if may_wait else 1.0,  # for aiohttp, 0 means for ever
         keepalive_timeout=IDLE_S,
         handler_cancellation=may_wait,

@@ -63,7 +63,10 @@ async def test_a_leader_cut_off_in_one_direction(tmp_path: Path, way: str) -> No
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @on_virtual_time
 async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, exchange: ExchangeName) -> None:
-    """It wins its trial while the leader is silent. The leader is back before the vote, and leads an earlier term."""
+    """It wins its trial while the leader is silent. The leader is back before the vote, and leads an earlier term.
+
+    The leader does not get its pre-vote certificate, or ignores it as 0.2 does, and so starts no election.
+    """
     slow = Consensus(heartbeat_interval_s=0.5, election_timeout_s=20.0)  # the second node would stand a second later
     async with running(
         tmp_path, nodes=3, privacy=Privacy(exchange), consensus=slow, rounds=Rounds(interval_s=2.0)
@@ -79,6 +82,7 @@ async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, 
             elif stood or sender != leader:
                 step(self, sender, message, now)
 
+        vars(cluster[leader]._shells.consensus._raft._roles)["on_trial"] = lambda *_: None
         with mock.patch.object(Raft, "step", step_or_lose):
             for name in others:
                 driver = cluster[name]._shells.consensus

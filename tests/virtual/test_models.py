@@ -9,7 +9,7 @@ import pytest
 from appliance.words.errors import OperatorError
 from appliance.words.ids import digest_of
 from appliance.words.requests import RollBack
-from appliance.words.settings import Models, Training
+from appliance.words.settings import Models, Rounds, Training
 from tests.parts import parts_of
 from tests.virtual.cluster import WIDE_TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -57,11 +57,13 @@ async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(
         leader = await cluster.led()
         consensus = cluster[leader]._shells.consensus
         first, second, *_ = parts_of(cluster.lineage[-1], 150)
+        consensus._raft._validate = lambda _: None  # version 0.1 had no validator
         assert await consensus.propose(msgspec.msgpack.encode(first)) is not None
         cluster.kill(leader)
         cluster.start(leader)
         await cluster.advances(2)
         successor = cluster[await cluster.led()]._shells.consensus
+        successor._raft._validate = lambda _: None
         assert await successor.propose(msgspec.msgpack.encode(second)) is not None
         await cluster.advances(2)
         assert not cluster.faults()
@@ -80,8 +82,9 @@ def learn_at(cluster: Cluster, rate: float) -> None:
 @on_virtual_time
 async def test_the_cluster_goes_back_from_a_model_that_an_absurd_learning_rate_ruined(tmp_path: Path) -> None:
     """As in the paper, where the average fell to 71 % at a learning rate of 1e-2, and rounds went on from there."""
-    good, absurd = 0.02, 10.0
-    async with running(tmp_path, nodes=3, seed=6, task=WIDE_TOY, training=Training(learning_rate=good)) as cluster:
+    good, absurd = 0.02, -1.0  # with a large positive rate, this task can stay accurate by chance
+    rounds, training = Rounds(interval_s=3.5), Training(learning_rate=good)  # so the rate changes between rounds
+    async with running(tmp_path, nodes=3, seed=6, task=WIDE_TOY, training=training, rounds=rounds) as cluster:
         await cluster.until(lambda: _accuracy(cluster) > 0.85)
         learn_at(cluster, absurd)
         await cluster.until(lambda: cluster.lineage[-1].rolled_back_to is not None)
