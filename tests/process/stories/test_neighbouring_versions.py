@@ -149,6 +149,7 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     return found
 
 
+@pytest.mark.nightly  # test_mixed_releases.py does the same with a real release
 def test_an_upgrade_node_after_node(story: Story) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)

@@ -47,7 +47,10 @@ def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[st
 
 @pytest.mark.parametrize(
     ("exchange", "bad_line"),
-    [("sum", f"{NAME},{TOWN},{BAD_CELL},no\n"), ("sealed", f"{NAME},{TOWN},{INCOMES[0]},{BAD_CELL}\n")],
+    [
+        ("sum", f"{NAME},{TOWN},{BAD_CELL},no\n"),
+        pytest.param("sealed", f"{NAME},{TOWN},{INCOMES[0]},{BAD_CELL}\n", marks=pytest.mark.nightly),
+    ],
     ids=["sum-bad number", "sealed-bad label"],
 )
 def test_no_planted_value_is_in_anything_written_for_others(
