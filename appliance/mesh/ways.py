@@ -177,7 +177,8 @@ class Ways:
         held = HeldConnection()
         transport.set_protocol(held)
         held.connection_made(transport)
-        self._begin(self._receive(peer, held))
+        task = self._begin(self._receive(peer, held))
+        task.add_done_callback(lambda done: transport.abort() if done.cancelled() else None)
 
     async def _receive(self, peer: NodeName, held: HeldConnection) -> None:
         try:
@@ -232,4 +233,5 @@ class Ways:
         task = asyncio.get_running_loop().create_task(quietly())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: work.close())  # a task that is cancelled before its start never awaits it
         return task
