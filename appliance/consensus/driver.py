@@ -304,7 +304,7 @@ class ConsensusDriver:
         self._awake.set()
 
     def restore_lease(self) -> None:
-        """Undo ``forsake``."""
+        """Honour the leader's lease again."""
         self._inbox.append(lambda _: self._raft.restore_lease())
         self._awake.set()
 

@@ -69,7 +69,7 @@ class TlsDialler:
     ) -> asyncio.Transport:
         """Shake hands inside another TLS connection."""
         if _FORCE_CLOSE_IS_BROKEN:
-            outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]
+            outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]  # private in asyncio
         tls = self._serving if peer is None else self._calling[kind]
         async with asyncio.timeout(DIAL_WITHIN_S):
             inner = await asyncio.get_running_loop().start_tls(

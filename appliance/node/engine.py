@@ -74,7 +74,7 @@ class ConsensusEngine(Protocol):
         """Stop protecting the leader, which seems to do nothing. If enough nodes do so, they elect another one."""
 
     def restore_lease(self) -> None:
-        """Undo ``forsake``, because the leader makes progress again."""
+        """Honour the leader's lease again, because the leader makes progress."""
 
     def introduce(self) -> None:
         """This node's certificate was renewed: show it to the others."""
