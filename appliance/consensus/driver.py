@@ -15,7 +15,7 @@ from appliance.consensus.application import Application
 from appliance.consensus.liveness import Liveness
 from appliance.consensus.losses import LossWatch
 from appliance.consensus.partners import Partners
-from appliance.consensus.places import check_places, members_of, membership_of, place_of
+from appliance.consensus.places import check_places, members_of, membership_of
 from appliance.consensus.signatures import Signatures
 from appliance.consensus.status import ConsensusStatus, status_of
 from appliance.consensus.transport import Transport
@@ -96,7 +96,7 @@ class ConsensusDriver:
         self._compact_after = compact_after
         self._signatures = signatures
         told = membership_of(cluster)
-        self._others = alternatives(told, me, place_of(cluster.members[me]))
+        self._others = alternatives(told, me, cluster.members[me].place)
         # A new node has no vote until the others have let it in, so it is not among those that it begins with.
         self._bootstrap = told.without(me) if joins else told
         self._inbox: list[Callable[[Monotonic], None]] = []
@@ -180,7 +180,7 @@ class ConsensusDriver:
         Returns once the change is durable here; it is done when ``status().membership`` says so. Raises OperatorError
         if it can't be.
         """
-        await self._ask(lambda now: self._raft.add(node, place_of(member), now))
+        await self._ask(lambda now: self._raft.add(node, member.place, now))
 
     async def remove(self, node: NodeName) -> None:
         """Let a node leave, if this one leads; it may be this one. Returns and raises as ``add`` does."""

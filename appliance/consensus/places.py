@@ -8,14 +8,9 @@ from appliance.words.ids import NodeName
 from appliance.words.settings import Cluster, Member
 
 
-def place_of(member: Member) -> Place:
-    """Return a member's place as a text."""
-    return member.place
-
-
 def membership_of(cluster: Cluster) -> Membership:
     """Return the membership that a new cluster begins with: all its members vote, and some of them may lie."""
-    return Membership({name: place_of(member) for name, member in sorted(cluster.members.items())}, {}, True)
+    return Membership({name: member.place for name, member in sorted(cluster.members.items())}, {}, True)
 
 
 def members_of(membership: Membership, cluster: Cluster) -> dict[NodeName, Member]:

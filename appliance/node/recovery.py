@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from appliance.config.config import Config
-from appliance.consensus.places import place_of
 from appliance.node.core import NodeCore
 from appliance.raft.beginning import as_beginning, begin_anew, known_log
 from appliance.raft.membership import Membership
@@ -64,7 +63,7 @@ class Recovery:
     def begin(self) -> Path:
         """Replace what consensus keeps, and return where the former folder is now. Raises StateError."""
         config, log, former = self._config, self._log, free_name(self._folder.with_name("consensus.former"))
-        begin_anew(log, self._term, Membership({config.node: place_of(config.me)}, {}, guarded=True))
+        begin_anew(log, self._term, Membership({config.node: config.me.place}, {}, guarded=True))
         self._fold()
         # The demands to remove members were about the old cluster.
         self._core.studies.members_changed(())

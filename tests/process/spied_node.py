@@ -3,7 +3,6 @@
 As ``p2pfl-node``; the file ``keys.txt`` beside its configuration gets a line in hex for each number of each RSA key.
 """
 
-import os
 import sys
 from pathlib import Path
 from unittest.mock import patch
@@ -13,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from appliance.cli.main import main
 from appliance.exchange.envelopes.pool import RsaKeyPool
 
+_FILE = Path(sys.argv[-1]).with_name("keys.txt")
 _take = RsaKeyPool._take
 
 
@@ -21,14 +21,12 @@ def _spy(pool: RsaKeyPool, kind: bytes) -> RSAPrivateKey:
     numbers = key.private_numbers()
     size = key.key_size // 8
     lines = [number.to_bytes(size, "big").lstrip(b"\0").hex() for number in (numbers.p, numbers.q, numbers.d)]
-    file = os.open(Path(sys.argv[-1]).with_name("keys.txt"), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-    try:
-        os.write(file, "".join(f"{line}\n" for line in lines).encode())
-    finally:
-        os.close(file)
+    with _FILE.open("ab", buffering=0) as file:
+        file.write("".join(f"{line}\n" for line in lines).encode())
     return key
 
 
 if __name__ == "__main__":
+    _FILE.touch(0o600)  # under secure aggregation a follower may never take a key
     with patch.object(RsaKeyPool, "_take", _spy):
         main()

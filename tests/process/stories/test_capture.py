@@ -21,8 +21,8 @@ from tests.process.waiting import until
 
 NODES = 3
 ROUNDS = 3
-KEYS: dict[ExchangeName, int] = {"sealed": 3 * NODES * ROUNDS, "sum": 2 * NODES + 3 * 2}
-"""More numbers of private keys are made: each RSA key has three. With ``sum``, only the two leaders need some."""
+MIN_KEYS: dict[ExchangeName, int] = {"sealed": 3 * NODES * ROUNDS, "sum": 2 * NODES + 3 * 2}
+"""Two secrets for each node, and three numbers for each RSA key. With ``sum``, only the two leaders must make one."""
 SLICE = 32
 SLICES_OF_A_MODEL = 150
 INSIDE = "P2PFL_TEST_IN_ITS_OWN_NETWORK"
@@ -68,7 +68,7 @@ def _rounds(cluster: Cluster, exchange: ExchangeName) -> list[tuple[str, bytes]]
             until(lambda: leader.status() is not None and cluster.leader() not in {None, leader}, "another one leads")
     secrets.update({needle: what for what, needle in _weights(cluster)})
     keys = list(_keys(cluster))
-    assert len(keys) > KEYS[exchange], "the keys that the nodes made are not known"
+    assert len(keys) >= MIN_KEYS[exchange], "the keys that the nodes made are not known"
     assert len(secrets) > 3 * SLICES_OF_A_MODEL
     return [*((what, needle) for needle, what in secrets.items()), *keys]
 

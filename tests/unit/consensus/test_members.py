@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from appliance.consensus.partners import FAREWELL_S, Partners
-from appliance.consensus.places import members_of, membership_of, place_of
+from appliance.consensus.places import members_of, membership_of
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.storage.log import ConsensusLog
@@ -80,7 +80,7 @@ async def test_a_leader_without_a_majority_commits_nothing(tmp_path: Path) -> No
 
 def test_places_come_back_and_the_own_configuration_counts_more() -> None:
     cluster = Cluster(name="c", members={"a": Member(host="::1", mesh_port=1, consensus_port=2)})
-    membership = membership_of(cluster).with_learner("b", place_of(Member(host="b.example", mesh_port=3)))
+    membership = membership_of(cluster).with_learner("b", Member(host="b.example", mesh_port=3).place)
     assert members_of(membership, cluster) == {
         "a": cluster.members["a"],
         "b": Member(host="b.example", mesh_port=3, consensus_port=7001),
