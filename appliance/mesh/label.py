@@ -8,6 +8,7 @@ from msgspec import Meta, Struct, field
 
 from appliance.exchange.envelopes.format import parse_header
 from appliance.words.errors import RemoteError
+from appliance.words.fields import wire_tag
 from appliance.words.ids import Identifier, Term
 from appliance.words.locked_sums import Masked
 from appliance.words.messages import HandedOn, MeshMessage, Sealed, Signed, SnapshotReply, decode_statement
@@ -15,7 +16,7 @@ from appliance.words.messages import HandedOn, MeshMessage, Sealed, Signed, Snap
 SHORT_MESSAGE_BYTES = 128 * 1024
 """A message that carries no model and no snapshot is shorter."""
 
-LONG_TYPES = frozenset(kind.__name__ for kind in (HandedOn, Masked, Sealed, Signed, SnapshotReply))
+LONG_TYPES = frozenset(wire_tag(kind) for kind in (HandedOn, Masked, Sealed, Signed, SnapshotReply))
 
 
 class Label(Struct, frozen=True, omit_defaults=True):
@@ -38,7 +39,7 @@ class Label(Struct, frozen=True, omit_defaults=True):
 
 def label_of(message: MeshMessage) -> Label:
     """Return the label that a message must have. Raises RemoteError if there is no statement or no envelope in it."""
-    kind = type(message).__name__
+    kind = wire_tag(type(message))
     if isinstance(message, Signed):
         return Label(kind, term=decode_statement(message.payload).term)
     if isinstance(message, Sealed | HandedOn):

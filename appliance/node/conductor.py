@@ -39,6 +39,7 @@ from appliance.raft.stretch import Stretch
 from appliance.rounds import actions as do
 from appliance.rounds.training import TrainerStanding
 from appliance.words.errors import OperatorError, RemoteError, StateError
+from appliance.words.fields import wire_tag
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
 from appliance.words.messages import (
@@ -201,9 +202,9 @@ class Conductor:
         So envelopes for others, and statements of other terms, cost neither memory nor decryption.
         """
         if label.key_id is not None:
-            is_for_leader = label.type == HandedOn.__name__ and label.key_id == self._outbound.leader_key_id
+            is_for_leader = label.type == wire_tag(HandedOn) and label.key_id == self._outbound.leader_key_id
             return None if is_for_leader or self._opens(label.key_id) else "an envelope for another key"
-        if label.type == Masked.__name__ and not self._core.is_leading:
+        if label.type == wire_tag(Masked) and not self._core.is_leading:
             return "a masked update for another leader"
         if label.term not in {None, self._core.term}:
             return f"a statement of term {label.term}"

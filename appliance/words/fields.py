@@ -11,4 +11,9 @@ ExchangeKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Message(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
-    """What nodes send each other. Its name tells the receiver what it is."""
+    """Base of the messages between nodes. Each subclass declares a literal tag, which is part of the wire format."""
+
+
+def wire_tag(kind: type[Struct]) -> str:
+    """Return the name that a struct has on the wire and in the log, whatever its class is called."""
+    return str(kind.__struct_config__.tag)

@@ -19,7 +19,7 @@ HeldShare = Annotated[bytes, Meta(min_length=98, max_length=98)]
 """SHA-256 of a lock, and a share of it."""
 
 
-class Roster(Message, frozen=True):
+class Roster(Message, frozen=True, tag="Roster"):
     """The sites whose updates are to be added up, and the holders of shares of their locks
     (``appliance.exchange.sum``).
 
@@ -51,7 +51,7 @@ class Roster(Message, frozen=True):
         return hashlib.sha256(b"p2pfl-node/roster/1\0" + msgspec.msgpack.encode(self)).digest()
 
 
-class SumKey(Message, frozen=True):
+class SumKey(Message, frozen=True, tag="SumKey"):
     """The sender's keys for one roster. Each member of the roster answers with a ``SumShare``.
 
     Attributes:
@@ -63,7 +63,7 @@ class SumKey(Message, frozen=True):
     kem_key: Annotated[bytes, Meta(min_length=1184, max_length=1184)]
 
 
-class SumShare(Message, frozen=True):
+class SumShare(Message, frozen=True, tag="SumShare"):
     """A member's answer to a ``SumKey``: the receiver's share of its lock.
 
     Attributes:
@@ -78,7 +78,7 @@ class SumShare(Message, frozen=True):
     sealed: Annotated[bytes, Meta(min_length=114, max_length=114)]
 
 
-class SumHeld(Message, frozen=True):
+class SumHeld(Message, frozen=True, tag="SumHeld"):
     """The sender, whose update is not in the sum, holds a share of each lock durably."""
 
     term: Term
@@ -86,7 +86,7 @@ class SumHeld(Message, frozen=True):
     roster: RosterId
 
 
-class SumStuck(Message, frozen=True):
+class SumStuck(Message, frozen=True, tag="SumStuck"):
     """The sender has no share of these members' locks, or a false one."""
 
     term: Term
@@ -95,27 +95,27 @@ class SumStuck(Message, frozen=True):
     missing: Names
 
 
-class Masked(Message, frozen=True):
+class Masked(Message, frozen=True, tag="Masked"):
     """A member's masked update: noise to everybody, until all masked updates are added and their locks removed."""
 
     roster: RosterId
     numbers: memoryview
 
 
-class Taken(Message, frozen=True):
+class Taken(Message, frozen=True, tag="Taken"):
     """The leader has the receiver's masked update."""
 
     roster: RosterId
 
 
-class Locks(Message, frozen=True):
+class Locks(Message, frozen=True, tag="Locks"):
     """The locks of a committed sum, joined in the order of its members; sealed under the secret of an ``Unlock``."""
 
     roster: RosterId
     sealed: Annotated[bytes, Meta(max_length=65_536)]
 
 
-class Unlock(Message, frozen=True):
+class Unlock(Message, frozen=True, tag="Unlock"):
     """A holder's part of what opens a committed sum.
 
     Attributes:

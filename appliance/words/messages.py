@@ -42,7 +42,7 @@ Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 # --- what the leader says to all, signed -----------------------------------------------------------------------------
 
 
-class Announcement(Message, frozen=True):
+class Announcement(Message, frozen=True, tag="Announcement"):
     """The leader's fresh public key, to which everything for it is sealed."""
 
     cluster: str
@@ -67,7 +67,7 @@ class SealedTerms(Struct, frozen=True, forbid_unknown_fields=True):
     encoding: Encoding
 
 
-class Opening(Message, frozen=True):
+class Opening(Message, frozen=True, tag="Opening"):
     """A round of a study is open on a base model; repeated each second or so with the round's progress.
 
     Attributes:
@@ -98,7 +98,7 @@ class Opening(Message, frozen=True):
     kind: RoundKind = "train"
 
 
-class Proposed(Message, frozen=True):
+class Proposed(Message, frozen=True, tag="Proposed"):
     """An aggregated model, or a locked sum, that a quorum must store before it is committed (invariant 3).
 
     The bytes may travel beside it (``Signed.body``): a model's are sealed under the round key that came with each
@@ -123,7 +123,7 @@ LeaderStatement = Announcement | Opening | Roster | Proposed
 # --- what every node may read ----------------------------------------------------------------------------------------
 
 
-class Signed(Message, frozen=True):
+class Signed(Message, frozen=True, tag="Signed"):
     """A leader's statement with the signature of its node certificate over ``payload``.
 
     Attributes:
@@ -139,13 +139,13 @@ class Signed(Message, frozen=True):
     body: memoryview = NOTHING
 
 
-class Sealed(Message, frozen=True):
+class Sealed(Message, frozen=True, tag="Sealed"):
     """An envelope. Its header has the id of the key that opens it; nothing in it names the sender."""
 
     envelope: memoryview
 
 
-class Stored(Message, frozen=True):
+class Stored(Message, frozen=True, tag="Stored"):
     """The sender holds these model bytes durably (answer to a ``Proposed``)."""
 
     term: Term
@@ -153,7 +153,7 @@ class Stored(Message, frozen=True):
     digest: Digest
 
 
-class Participation(Message, frozen=True):
+class Participation(Message, frozen=True, tag="Participation"):
     """The answer to each ``Opening``: why the leader should not wait for the sender's update; None if it should."""
 
     term: Term
@@ -161,7 +161,7 @@ class Participation(Message, frozen=True):
     absence: Absence | None = None
 
 
-class Finished(Message, frozen=True):
+class Finished(Message, frozen=True, tag="Finished"):
     """The sender's update for a round is finished, and waits until all may be sent.
 
     Attributes:
@@ -173,13 +173,13 @@ class Finished(Message, frozen=True):
     epsilon: Epsilon = 0.0
 
 
-class Leaving(Message, frozen=True):
+class Leaving(Message, frozen=True, tag="Leaving"):
     """The sender stops, and says why, so that the others need not guess."""
 
     reason: Literal["stopped", "disk"]
 
 
-class Condition(Message, frozen=True):
+class Condition(Message, frozen=True, tag="Condition"):
     """What the sender reports about itself, for the operators of all sites.
 
     Attributes:
@@ -203,7 +203,7 @@ class Condition(Message, frozen=True):
     is_service: bool = False
 
 
-class ModelWanted(Message, frozen=True):
+class ModelWanted(Message, frozen=True, tag="ModelWanted"):
     """The sender lacks a model's bytes. It is the leader, or a member without which a new leader can't commit anything.
 
     A node that is asked and has the bytes seals them to this fresh key.
@@ -213,60 +213,60 @@ class ModelWanted(Message, frozen=True):
     public_key: PublicKey
 
 
-class ResignWanted(Message, frozen=True):
+class ResignWanted(Message, frozen=True, tag="ResignWanted"):
     """An operator asks the leader of this term to hand over."""
 
     term: Term
 
 
-class Asked(Message, frozen=True):
+class Asked(Message, frozen=True, tag="Asked"):
     """An operator of the sender asks for what only the leader can do; repeated until it answers."""
 
     id: RequestId
     request: Request | Demanded
 
 
-class Answered(Message, frozen=True):
+class Answered(Message, frozen=True, tag="Answered"):
     """The leader's answer: why it refuses; empty if the request is done."""
 
     id: RequestId
     refusal: Reason
 
 
-class UpgradeWanted(Message, frozen=True):
+class UpgradeWanted(Message, frozen=True, tag="UpgradeWanted"):
     """The leader asks a member to sign a protocol."""
 
     term: Term
     protocol: ProtocolNumber
 
 
-class UpgradeSigned(Message, frozen=True):
+class UpgradeSigned(Message, frozen=True, tag="UpgradeSigned"):
     """A member's signed ``AcceptProtocol``."""
 
     term: Term
     signed: Demanded
 
 
-class SnapshotWanted(Message, frozen=True):
+class SnapshotWanted(Message, frozen=True, tag="SnapshotWanted"):
     """The sender lacks entries that the leader's log no longer has, so it asks for a snapshot."""
 
     term: Term
 
 
-class SnapshotReply(Message, frozen=True):
+class SnapshotReply(Message, frozen=True, tag="SnapshotReply"):
     """A snapshot of consensus, encoded as ``appliance.raft.snapshot`` says."""
 
     term: Term
     snapshot: bytes
 
 
-class HandedOn(Message, frozen=True):
+class HandedOn(Message, frozen=True, tag="HandedOn"):
     """An envelope for the leader on its way along a stem of peers: the receiver hands it on, or delivers it."""
 
     envelope: memoryview
 
 
-class TokenWanted(Message, frozen=True):
+class TokenWanted(Message, frozen=True, tag="TokenWanted"):
     """A member asks the leader to sign, blindly, the one token with which its update of this round may count."""
 
     term: Term
@@ -274,7 +274,7 @@ class TokenWanted(Message, frozen=True):
     blinded: TokenBytes
 
 
-class TokenSigned(Message, frozen=True):
+class TokenSigned(Message, frozen=True, tag="TokenSigned"):
     """The leader's blind signature over what the member sent, for that member alone."""
 
     term: Term
@@ -282,7 +282,7 @@ class TokenSigned(Message, frozen=True):
     signature: TokenBytes
 
 
-class Revocations(Message, frozen=True):
+class Revocations(Message, frozen=True, tag="Revocations"):
     """The newest revocation list of the cluster's authority that the sender has: an X.509 CRL, DER."""
 
     content: Annotated[bytes, Meta(max_length=65_536)]
@@ -315,7 +315,7 @@ MeshMessage = (
 # --- content of envelopes ---------------------------------------------------------------------------------------------
 
 
-class Update(Message, frozen=True):
+class Update(Message, frozen=True, tag="Update"):
     """A participant's trained weights for a round. Nothing in it says whose they are.
 
     Attributes:
@@ -337,7 +337,7 @@ class Update(Message, frozen=True):
     weights: memoryview
 
 
-class ModelRequest(Message, frozen=True):
+class ModelRequest(Message, frozen=True, tag="ModelRequest"):
     """A participant asks the leader for a model's bytes (paper: model fetch initiated by a follower)."""
 
     digest: Digest
@@ -348,7 +348,7 @@ class ModelRequest(Message, frozen=True):
 ToLeader = Update | ModelRequest | Unlock
 
 
-class Receipt(Message, frozen=True):
+class Receipt(Message, frozen=True, tag="Receipt"):
     """The leader's sealed answer to an update.
 
     Attributes:
@@ -363,7 +363,7 @@ class Receipt(Message, frozen=True):
     round_key: Key
 
 
-class ModelReply(Message, frozen=True):
+class ModelReply(Message, frozen=True, tag="ModelReply"):
     """A model's bytes, for the participant that asked."""
 
     digest: Digest

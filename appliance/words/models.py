@@ -77,7 +77,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return f"{accuracy}loss {self.loss:.4f}{own}"
 
 
-class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag=True):
+class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
     """One entry of a study's lineage: a committed global model (``/v1/lineage``).
 
     A model is judged in the round after its own, by all sites before they train. So an entry says how good its *base*
@@ -139,7 +139,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), LATEST))
 
 
-class LockedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag=True):
+class LockedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
     """A round's updates, added up and still locked. Once this is committed, the members open it, and no other sum of
     the round.
 

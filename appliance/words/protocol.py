@@ -9,6 +9,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import UNSET, Struct
 
+from appliance.words.fields import wire_tag
 from appliance.words.requests import Change, Request, StartStudy
 from appliance.words.studies import Study
 
@@ -43,7 +44,7 @@ T = TypeVar("T", bound=Struct)
 def news_in(asked: Study | Request | Change) -> Mapping[str, int]:
     """Return the entries of ``NEW`` that a study or a request uses."""
     asked = asked.study if isinstance(asked, StartStudy) else asked
-    kind = "" if isinstance(asked, Study) else type(asked).__name__
+    kind = "" if isinstance(asked, Study) else wire_tag(type(asked))
     return {name: NEW[name] for name in _names(kind, msgspec.to_builtins(asked)) if name in NEW}
 
 
@@ -61,7 +62,7 @@ def _names(key: str, value: object) -> Iterator[str]:
 
 def is_known(message: Struct, number: int) -> bool:
     """Tell whether nodes with protocol ``number`` know this kind of message."""
-    kind = type(message).__name__
+    kind = wire_tag(type(message))
     return kind in HANDSHAKE or NEW.get(kind, 1) <= number
 
 
@@ -76,7 +77,7 @@ def fitted(thing: T, number: int, place: str = "") -> T:
         return thing
     changes: dict[str, object] = {}
     for name in thing.__struct_fields__:
-        value, inner = getattr(thing, name), f"{place or type(thing).__name__}.{name}"
+        value, inner = getattr(thing, name), f"{place or wire_tag(type(thing))}.{name}"
         if NEW.get(inner, 1) > number:
             changes[name] = UNSET
         elif isinstance(value, Struct) and not isinstance(value, Request | Change):

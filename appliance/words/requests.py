@@ -18,14 +18,14 @@ class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
     pass
 
 
-class StartStudy(_Request, frozen=True):
+class StartStudy(_Request, frozen=True, tag="StartStudy"):
     """Put a study at the end of the queue."""
 
     study: Study
     first: FirstModel
 
 
-class Decide(_Request, frozen=True):
+class Decide(_Request, frozen=True, tag="Decide"):
     """A site approves a study, or refuses to take part (any more). ``digest``: of the study that its operator saw."""
 
     study: StudyName
@@ -33,14 +33,14 @@ class Decide(_Request, frozen=True):
     approves: bool
 
 
-class Steer(_Request, frozen=True):
+class Steer(_Request, frozen=True, tag="Steer"):
     """Have a study pause, go on, or end; or delete it with its models."""
 
     study: StudyName
     to: Literal["pause", "resume", "stop", "delete"]
 
 
-class RemoveMember(_Request, frozen=True, omit_defaults=True):
+class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):
     """Remove a node. It may ask itself; of the others, one more than may lie must ask.
 
     Attributes:
@@ -51,7 +51,7 @@ class RemoveMember(_Request, frozen=True, omit_defaults=True):
     wanted: bool = True
 
 
-class AddMember(_Request, frozen=True):
+class AddMember(_Request, frozen=True, tag="AddMember"):
     """Let a node join."""
 
     node: NodeName
@@ -65,11 +65,11 @@ class AddMember(_Request, frozen=True):
         return Member(self.host, self.mesh_port, self.consensus_port)
 
 
-class Promote(_Request, frozen=True):
+class Promote(_Request, frozen=True, tag="Promote"):
     """A learner asks to become a voter. Its signature shows that the node exists."""
 
 
-class AuthorizeRollback(_Request, frozen=True):
+class AuthorizeRollback(_Request, frozen=True, tag="AuthorizeRollback"):
     """A member allows the rollback with the id ``request``. ``study``: the study's digest."""
 
     request: RequestId
@@ -80,7 +80,7 @@ class AuthorizeRollback(_Request, frozen=True):
 ProtocolNumber = Annotated[int, Meta(ge=1, le=1000)]
 
 
-class AcceptProtocol(_Request, frozen=True):
+class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
     """A member knows a protocol. It is valid for one term, because the member may go back to an earlier release."""
 
     protocol: ProtocolNumber
@@ -107,7 +107,7 @@ class Demand(Struct, frozen=True, forbid_unknown_fields=True):
 _demand_decoder = msgspec.msgpack.Decoder(Demand)
 
 
-class Demanded(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+class Demanded(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
     """A demand in the consensus log. No leader can make one up in a site's name.
 
     Attributes:
@@ -130,7 +130,7 @@ def read_demand(demanded: Demanded) -> Demand:
         raise RemoteError("a demand that can't be read") from None
 
 
-class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="ProtocolUpgrade"):
     """The entry from which a protocol's rules and formats apply. It is irreversible.
 
     Attributes:
@@ -141,7 +141,7 @@ class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag=True)
     signatures: Annotated[dict[NodeName, Demanded], Meta(max_length=1000)]
 
 
-class Committed(Struct, frozen=True, forbid_unknown_fields=True, tag=True, omit_defaults=True):
+class Committed(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="Committed"):
     """A committed change. Version 0.1 wrote changes into the log in this form, without a signature.
 
     Attributes:
@@ -157,7 +157,7 @@ class Committed(Struct, frozen=True, forbid_unknown_fields=True, tag=True, omit_
     number: int = 0
 
 
-class Part(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
+class Part(Struct, frozen=True, forbid_unknown_fields=True, tag="Part"):
     """A part of an encoded ``Committed`` or ``GlobalModel``, as logs of earlier versions have them. Only read.
 
     Attributes:
@@ -171,17 +171,17 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
     content: bytes
 
 
-class RollBack(_Request, frozen=True):
+class RollBack(_Request, frozen=True, tag="RollBack"):
     """Go on from an earlier model of the study that trains now."""
 
     version: Version
 
 
-class Guard(_Request, frozen=True):
+class Guard(_Request, frozen=True, tag="Guard"):
     """Make the cluster withstand members that lie, for ever; from then on, more members must agree."""
 
 
-class Finalize(_Request, frozen=True):
+class Finalize(_Request, frozen=True, tag="Finalize"):
     """Commit this release's protocol. All members must sign it, and none can go back to an earlier release then."""
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.words.fields import wire_tag
 from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
 from appliance.words.messages import (
     Announcement,
@@ -176,7 +177,7 @@ MESSAGES: dict[str, list[Message]] = {
 def name_of(message: Message) -> str:
     """Return a message's type, and that of what it asks for."""
     inner = message.request if isinstance(message, Asked) else getattr(message, "change", None)
-    return type(message).__name__ + ("" if inner is None else f" {type(inner).__name__}")
+    return wire_tag(type(message)) + ("" if inner is None else f" {wire_tag(type(inner))}")
 
 
 def main() -> None:

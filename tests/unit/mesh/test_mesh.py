@@ -16,6 +16,7 @@ from appliance.mesh.pki.authority import Authority
 from appliance.mesh.pki.revocations import revoke
 from appliance.mesh.twins import RETURNS
 from appliance.words.errors import OperatorError
+from appliance.words.fields import wire_tag
 from appliance.words.messages import MeshMessage, ResignWanted, Revocations, SnapshotReply, encode
 from appliance.words.settings import Member
 from tests.ports import free_ports
@@ -138,7 +139,7 @@ async def test_a_certificate_of_our_authority_with_no_members_name_is_refused(
 
 async def _post(town: Town, kind: type[MeshMessage], data: object) -> int:
     """Post raw content to node0 as node1."""
-    tls, headers = town.identity("node1").client_context(), Label(kind.__name__).headers
+    tls, headers = town.identity("node1").client_context(), Label(wire_tag(kind)).headers
     async with aiohttp.ClientSession() as session:
         url = town.url("node0")
         async with session.post(url, data=data, ssl=tls, server_hostname="node0", headers=headers) as answer:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from appliance.words import fields, messages
 from appliance.words.entries import read_entry
 from appliance.words.errors import RemoteError
+from appliance.words.fields import wire_tag
 from appliance.words.requests import Decide, Demanded, Request, StartStudy, Steer
 from tests.vectors.make_messages import FILE, MESSAGES, Message, name_of
 
@@ -36,9 +37,9 @@ def test_golden_vectors(family: str, message: Message) -> None:
 
 def test_each_message_has_a_vector() -> None:
     listed = {name for family in VECTORS.values() for name in family}
-    kinds = {kind.__name__ for kind in fields.Message.__subclasses__()} - {"Asked"}
-    asked = {f"Asked {kind.__name__}" for kind in (*get_args(Request), Demanded)}
-    committed = {f"Committed {kind.__name__}" for kind in (StartStudy, Decide, Steer)}
+    kinds = {wire_tag(kind) for kind in fields.Message.__subclasses__()} - {"Asked"}
+    asked = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), Demanded)}
+    committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, Decide, Steer)}
     assert listed == kinds | asked | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
 
 

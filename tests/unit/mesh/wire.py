@@ -6,6 +6,7 @@ import ssl
 
 import pytest
 
+from appliance.words.fields import wire_tag
 from appliance.words.messages import MeshMessage, ResignWanted
 from tests.unit.mesh.town import BOUND_S, Town
 
@@ -61,7 +62,7 @@ def request(
 ) -> bytes:
     """Return a request with this body, whatever length and type it is said to have."""
     stated = len(body) if length is None else length
-    headers = f"Host: a\r\np2pfl-type: {kind.__name__}\r\nContent-Length: {stated}"
+    headers = f"Host: a\r\np2pfl-type: {wire_tag(kind)}\r\nContent-Length: {stated}"
     return f"POST {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode() + body
 
 

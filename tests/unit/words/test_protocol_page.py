@@ -7,6 +7,7 @@ from typing import get_args
 import msgspec
 import pytest
 
+from appliance.words.fields import wire_tag
 from appliance.words.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
 from appliance.words.models import GlobalModel, Metrics
 from appliance.words.requests import Committed, Part, Request
@@ -24,10 +25,10 @@ def _rows(first: str) -> str:
     return "\n".join(re.findall(rf"^\|[^|]*{re.escape(first)}[^|]*\|.*$", PAGE, re.MULTILINE))
 
 
-@pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", MESSAGES, ids=wire_tag)
 def test_a_message(kind: type[msgspec.Struct]) -> None:
     common = _rows("Type").partition("Fields, after ")[2] if kind in get_args(LeaderStatement) else ""
-    _has_all(kind, _rows(f"`{kind.__name__}`") + common)
+    _has_all(kind, _rows(f"`{wire_tag(kind)}`") + common)
 
 
 def test_what_stands_in_them() -> None:
