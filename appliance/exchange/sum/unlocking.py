@@ -28,11 +28,6 @@ class Unlocking:
         self._locks: dict[NodeName, bytes] = {}
         self.liars: set[NodeName] = set()
 
-    @property
-    def helpers(self) -> int:
-        """How many holders have sent their part."""
-        return len(self._unlocks)
-
     def take(self, holder: NodeName, unlock: Unlock) -> None:
         """Take in a holder's part; the first one counts."""
         if holder in self.locked.holders and holder not in self._unlocks:

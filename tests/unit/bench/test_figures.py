@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench import large, scaling
+from bench import scaling
 from bench.alone import Usage
 from bench.fit import exponent
 from bench.peers.contender import Model
@@ -99,13 +99,3 @@ def test_the_scaling_table_has_the_growth_under_each_exchange_that_has_two_sizes
     assert rows[2] == "| growth | direct | nodes^1.00 | nodes^0.00 | nodes^2.00 | | | |"
     assert len(rows) == 4
     assert rows[3].startswith("| 5 | broadcast |")
-
-
-def test_the_table_of_a_large_model_has_the_most_memory_and_the_median_seconds() -> None:
-    def phases(seconds: float, peak_mb: float) -> dict[str, large.Phase]:
-        return {name: large.Phase(seconds, peak_mb) for name in large.PHASES}
-
-    rows = large.table([phases(1.0, 100.0), phases(3.0, 200.0)], model_mb=100.0).splitlines()
-    assert "| open | 2.00 | 200 | 2.00 |" in rows
-    assert rows[-1] == "| all | 14.00 | 200 | **2.00** |"
-    assert "| store (at a member) | 2.00 | | |" in rows, "that memory is another process's"

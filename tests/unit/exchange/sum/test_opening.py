@@ -27,7 +27,6 @@ def test_any_majority_opens_and_a_minority_does_not() -> None:
     assert found.locks() is None
     found.take("node2", unlocks["node2"])
     assert found.locks() == locks
-    assert found.helpers == 3
 
 
 def test_a_sum_whose_locks_fewer_can_open_is_opened_by_them() -> None:
@@ -71,4 +70,3 @@ def test_a_strangers_word_counts_nothing() -> None:
     found, unlocks, _ = opening()
     for name in ("node7", "node8", "node9"):
         found.take(name, unlocks["node0"])
-    assert found.helpers == 0
