@@ -32,7 +32,7 @@ from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
 from appliance.words.errors import OperatorError
 from appliance.words.ids import StudyName
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from appliance.words.settings import Data, Delivery, Privacy, Rounds
 from bench import open_node
 from bench.alone import exit_when_terminated
@@ -62,7 +62,7 @@ class Way:
     def run(self, rounds: int) -> None:
         """Let the study train until ``rounds`` whole rounds are committed, then pause it."""
         self.signal("CONT")
-        self.node.ask(Steer(self.study, "resume"))
+        self.node.ask(SetStudyState(self.study, "resume"))
         first = len(self.node.lineage(self.study)) + 1  # + 1: the first round began in an earlier turn
         lineage = self.after(first + rounds)
         self.rest()
@@ -70,7 +70,7 @@ class Way:
 
     def rest(self) -> None:
         """Pause the study, and stop the trainer."""
-        self.node.ask(Steer(self.study, "pause"))
+        self.node.ask(SetStudyState(self.study, "pause"))
         self.signal("STOP")
 
     def signal(self, name: str) -> None:

@@ -37,9 +37,9 @@ from appliance.local.processes import LocalCluster, NodeProcess
 from appliance.local.simulation import Simulation
 from appliance.local.watch import until
 from appliance.operator.client import NodeApi
-from appliance.trainer.own.answer import OwnPart
-from appliance.trainer.own.answering import OwnAnswer, kept_for
-from appliance.trainer.own.folder import OwnFolder
+from appliance.trainer.own.answer import EnsembleWeights
+from appliance.trainer.own.answering import PersonalizedModel, kept_for
+from appliance.trainer.own.folder import LocalModelStore
 from appliance.trainer.tables import trees
 from appliance.trainer.tables.predicting import predict
 from appliance.words.errors import OperatorError
@@ -161,7 +161,7 @@ def measure(
             own = None
         ways = {"together": None, "own": own}
         if own is not None:
-            ways["alone"] = OwnAnswer(own.model, own.kind, OwnPart(1.0, own.part.offset))
+            ways["alone"] = PersonalizedModel(own.model, own.kind, EnsembleWeights(1.0, own.part.offset))
         truth = np.array([row[LABEL] == "yes" for row in sites[name][1]])
         yield name, {way: _loss(options, best, unseen, kept, truth) for way, kept in ways.items()}
 
@@ -212,12 +212,12 @@ def _is_over(node: NodeProcess) -> bool:
 
 
 def _has_compared(trainer: Path, study: Study, model: bytes) -> bool:
-    own = OwnFolder(trainer).get(study.name)
+    own = LocalModelStore(trainer).get(study.name)
     return own is not None and (digest_of(model) in own.parts or bool(own.why))
 
 
 def _loss(
-    options: Mapping[str, object], model: bytes, unseen: Path, own: OwnAnswer | None, truth: NDArray[np.bool_]
+    options: Mapping[str, object], model: bytes, unseen: Path, own: PersonalizedModel | None, truth: NDArray[np.bool_]
 ) -> float:
     said = unseen.with_suffix(".said")
     predict(options, model, unseen, said, own=own)

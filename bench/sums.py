@@ -22,17 +22,17 @@ import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.tensors import serialise
-from appliance.exchange.sum.agreement import Agreement
+from appliance.exchange.sum.agreement import MaskAgreement
 from appliance.exchange.sum.masks import Masks
-from appliance.exchange.sum.work import MOST, SumWork
-from appliance.rounds.agenda import Agenda
+from appliance.exchange.sum.work import MOST, SecAggJobs
+from appliance.rounds.agenda import RoundPlan
 from appliance.storage.files import open_folder
-from appliance.storage.models import KeptUpdate, ModelStore, UpdateStore
+from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.spool import SpoolFile
 from appliance.words.ids import Digest
-from appliance.words.locked_sums import Roster
+from appliance.words.locked_sums import Cohort
 from appliance.words.messages import encode
-from appliance.words.models import GlobalModel, LockedSum, TensorLayout
+from appliance.words.models import GlobalModel, MaskedSum, TensorLayout
 from appliance.words.settings import Privacy
 from appliance.words.studies import FirstModel, Study
 
@@ -64,33 +64,33 @@ class Node:
         """Make an update of one layer with ``thousands`` thousand parameters."""
         self._models, updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
         open_folder(folder / "arriving")
-        self._work = SumWork(self._models, updates, functools.partial(SpoolFile, folder / "arriving"))
+        self._work = SecAggJobs(self._models, updates, functools.partial(SpoolFile, folder / "arriving"))
         layout = (TensorLayout("weight", "F32", (thousands, 1000)),)
         weights = np.random.default_rng(0).normal(0, 0.1, layout[0].shape).astype(np.float32)
         base = self._models.put(serialise({"weight": weights}, layout, {MOST: "100000"}))
         with updates.weights.arriving() as file:
             file.write(serialise({"weight": weights + np.float32(0.01)}, layout))
-            self._record = KeptUpdate(bytes(16), "bench", ROUND, base, SAMPLES, Counts.none(10).encode())
+            self._record = PendingUpdate(bytes(16), "bench", ROUND, base, SAMPLES, Counts.none(10).encode())
             updates.keep(self._record, file.keep())
         self._update = updates.get()
         self._names = tuple(f"node{number:02}" for number in range(sites))
         head = GlobalModel("bench", 3, ROUND - 1, 1, "node00", base, None, sites, sites, 1, 0.0)
         study = Study("bench", privacy=Privacy("sum"))
         self._threshold = study.privacy.threshold(sites)
-        self._agenda = Agenda(study, FirstModel(base, classes=10), head, ROUND)
+        self._agenda = RoundPlan(study, FirstModel(base, classes=10), head, ROUND)
 
     def measure(self) -> dict[str, float]:
         """Return the processor seconds of each part, and megabytes."""
         base, sites = self._agenda.base, len(self._names)
-        roster = Roster("c", "node00", 1, "bench", base, ROUND, 1, base, self._names, self._names, self._names)
-        peers = [Agreement(name, roster, self._threshold, secrets.token_bytes) for name in self._names[1:]]
+        roster = Cohort("c", "node00", 1, "bench", base, ROUND, 1, base, self._names, self._names, self._names)
+        peers = [MaskAgreement(name, roster, self._threshold, secrets.token_bytes) for name in self._names[1:]]
         agreed_s, agreement = timed(functools.partial(self._agree, roster, peers))
         masked_s, masked = timed(lambda: self._work.mask(agreement, self._agenda))
         assert isinstance(masked, memoryview)
         locks = [secrets.token_bytes(32) for _ in self._names]
         digest = self._sum(locks)
         names = self._names, self._names
-        locked = LockedSum("bench", ROUND, 1, "node00", base, roster.id, digest, *names, sites)
+        locked = MaskedSum("bench", ROUND, 1, "node00", base, roster.id, digest, *names, sites)
         opened_s, _ = timed(lambda: self._work.open(locked, locks, self._agenda))
         added_s, _ = timed(lambda: self._work.add({"one": masked, "other": masked}))
         answer = peers[0].answer("node00", agreement.key)
@@ -105,9 +105,9 @@ class Node:
             "keys_mb": round(2 * (sites - 1) * (len(encode(agreement.key)) + len(encode(answer))) / 1e6, 3),
         }
 
-    def _agree(self, roster: Roster, peers: list[Agreement]) -> Agreement:
+    def _agree(self, roster: Cohort, peers: list[MaskAgreement]) -> MaskAgreement:
         """Do one node's part of the key agreement. The measured time includes its peers' work: about as much again."""
-        agreement = Agreement("node00", roster, self._threshold, secrets.token_bytes)
+        agreement = MaskAgreement("node00", roster, self._threshold, secrets.token_bytes)
         for peer in peers:
             agreement.answer(peer.roster.members[1 + peers.index(peer)], peer.key)
             answer = peer.answer("node00", agreement.key)
@@ -117,7 +117,7 @@ class Node:
 
     def _sum(self, locks: list[bytes]) -> Digest:
         """Store the locked sum of equal updates from all sites, in which the masks of all pairs have cancelled out."""
-        assert isinstance(self._update, KeptUpdate)
+        assert isinstance(self._update, PendingUpdate)
         masks = Masks(added=locks)
         with self._models.arriving() as file:
             for numbers in self._work.vector(self._update, self._agenda, len(locks)):

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from rich.console import Console
 
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.progress import Reporter
 from appliance.local.processes import LocalCluster, NodeProcess
 from appliance.local.watch import leader_of_all, until
@@ -17,7 +17,7 @@ from appliance.words.settings import Data
 def training_flat_out() -> Iterator[LocalCluster]:
     """Run five nodes that train on the embedded digits without pauses, with the default consensus settings."""
     reporter = Reporter(Console(file=sys.stderr))
-    with Laboratory.opened(Data(), reporter) as laboratory:
+    with ExperimentRunner.opened(Data(), reporter) as laboratory:
         files = laboratory.new_cluster(laboratory.flat_out())
         with laboratory.running(files) as cluster:
             yield cluster

@@ -2,18 +2,18 @@
 
 import msgspec
 
-from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, Part
+from appliance.words.models import GlobalModel, MaskedSum
+from appliance.words.requests import CommittedChange, LegacyEntryPart
 
 MOST = 1024
 _HEAD = 100
 
 
-def parts_of(found: Committed | GlobalModel | LockedSum, most: int = MOST) -> list[Part]:
+def parts_of(found: CommittedChange | GlobalModel | MaskedSum, most: int = MOST) -> list[LegacyEntryPart]:
     """Return the parts of a change or a model."""
     whole = msgspec.msgpack.encode(found)
-    size, request = most - _HEAD, found.request if isinstance(found, Committed) else bytes(16)
+    size, request = most - _HEAD, found.request if isinstance(found, CommittedChange) else bytes(16)
     return [
-        Part(request, start, start + size >= len(whole), whole[start : start + size])
+        LegacyEntryPart(request, start, start + size >= len(whole), whole[start : start + size])
         for start in range(0, len(whole), size)
     ]

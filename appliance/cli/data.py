@@ -25,7 +25,7 @@ def data() -> None:
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
     """Show the columns of this site's table NAME. Nothing of it leaves this machine."""
-    from appliance.trainer.tables.naming import Naming  # noqa: PLC0415 - only this command reads tables
+    from appliance.trainer.tables.naming import ColumnMapping  # noqa: PLC0415 - only this command reads tables
     from appliance.trainer.tables.reading import Table  # noqa: PLC0415 - needs PyArrow
 
     tables = {key: each for key, each in load(file).data.items() if each.source == "table"}
@@ -38,7 +38,7 @@ def describe(file: Path, name: str | None) -> None:
         )
     described = tables[name] if name else next(iter(tables.values()))
     assert described.path is not None  # noqa: S101 - a table has one
-    naming = Naming(described)
+    naming = ColumnMapping(described)
     content = Table(described.path, naming=naming)
     numbers = ("missing", "different", "least", "mean", "most")
     columns = table("column", *numbers, right=numbers)

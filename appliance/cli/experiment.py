@@ -14,7 +14,7 @@ from appliance import __version__
 from appliance.cli.init import ImageSource
 from appliance.local.experiment import report
 from appliance.local.experiment.failover import failover
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.learning_rate import learning_rate
 from appliance.local.experiment.progress import Reporter
 from appliance.local.experiment.result import Result
@@ -24,7 +24,7 @@ from appliance.local.experiment.table_two import table_two
 from appliance.local.interruption import interruptible
 from appliance.words.settings import Data
 
-_Run = Callable[[Laboratory], Result]
+_Run = Callable[[ExperimentRunner], Result]
 
 DIGITS_INSTEAD = "data: the embedded digits, not MNIST (for that: --data mnist:PATH)"
 
@@ -103,7 +103,7 @@ def _perform(data: tuple[str, Path | None] | None, out: Path, run: _Run) -> None
     with interruptible(), Reporter(console) as reporter:
         if data is None:
             reporter.say(DIGITS_INSTEAD)
-        with Laboratory.opened(settings, reporter) as laboratory:
+        with ExperimentRunner.opened(settings, reporter) as laboratory:
             result = run(laboratory)
     files = report.write(result, out, _circumstances(), datetime.now(UTC))
     report.show(result, files, console)

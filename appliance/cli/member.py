@@ -13,7 +13,7 @@ from appliance.operator.views import MembersView, Status
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
 from appliance.words.quorum import quorum
-from appliance.words.requests import AddMember, Finalize, Guard, RemoveMember
+from appliance.words.requests import AddMember, EnableBft, Finalize, RemoveMember
 from appliance.words.settings import Host, Member
 from appliance.words.sites import listed
 
@@ -175,7 +175,7 @@ def guard(file: Path) -> None:
     Clusters that version 0.1 began need this once. More members must agree from then on, so fewer may be down.
     """
     api = NodeApi(load(file).state)
-    api.ask(Guard())
+    api.ask(EnableBft())
     status = api.status()
     members, liars = len(status.voters), status.liars
     spare = members - quorum(members, liars)

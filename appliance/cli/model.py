@@ -21,12 +21,12 @@ from appliance.site.client import INSTALLED
 from appliance.storage.files import write_atomically
 from appliance.words.errors import OperatorError
 from appliance.words.ids import StudyName, Version
-from appliance.words.measures import ACCURACY, Measure
+from appliance.words.measures import ACCURACY, MetricSpec
 from appliance.words.requests import RollBack
 from appliance.words.text import shown
 
 if TYPE_CHECKING:  # loads PyTorch, a second
-    from appliance.trainer.own.answering import OwnAnswer
+    from appliance.trainer.own.answering import PersonalizedModel
 
 COMMITTED_WITHIN_S = 60.0
 POLL_S = 0.2
@@ -62,7 +62,7 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool) -> None:
     if not lineage:
         return
     view = next((each.view for each in api.studies() if each.study.name == lineage[-1].study), None)
-    measure = ACCURACY if view is None else Measure(view.watch, view.better)
+    measure = ACCURACY if view is None else MetricSpec(view.watch, view.better)
     click.echo("version  accuracy    loss    here  updates  when (UTC)        digest        kept")
     for entry in lineage:
         click.echo(_line(entry, measure))
@@ -70,7 +70,7 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool) -> None:
         click.echo(f"Version {view.best.version} is the best one, by {measure.name.replace('_', ' ')}.")
 
 
-def _line(entry: LineageEntry, measure: Measure) -> str:
+def _line(entry: LineageEntry, measure: MetricSpec) -> str:
     when = datetime.fromtimestamp(entry.committed_at, UTC).strftime("%Y-%m-%d %H:%M")
     note = (
         ""
@@ -204,7 +204,7 @@ def predict(
         click.echo(f"answered by {by}")
 
 
-def _own_part(config: Config, entry: LineageEntry) -> tuple["OwnAnswer | None", str]:
+def _own_part(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
     """Return this site's own model for a common one, if any, and a text that says where the answers come from."""
     from appliance.trainer.own.answering import kept_for  # noqa: PLC0415 - loads PyTorch, a second
 

@@ -12,8 +12,8 @@ from appliance.config.config import load
 from appliance.mesh.pki.authority import Authority, certificate_pem, key_pem, new_key, request_pem
 from appliance.mesh.pki.certificates import MALFORMED, cluster_of, node_name_of
 from appliance.mesh.pki.identity import read_certificate
-from appliance.mesh.pki.registry import Registry
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.registry import CaStore
+from appliance.mesh.pki.trust import TrustStore
 from appliance.operator.client import NodeApi
 from appliance.storage.files import write_atomically
 from appliance.storage.guarded import read_file, read_guarded
@@ -37,8 +37,8 @@ def pki() -> None:
 def show(file: Path) -> None:
     """Show whose certificates a node has, and until when they are valid."""
     config = load(file)
-    trust, known = Trust.read(config.identity.ca), config.state / "trust.pem"
-    revoked = (trust.merged(Trust.read(known)) if known.exists() else trust).revoked
+    trust, known = TrustStore.read(config.identity.ca), config.state / "trust.pem"
+    revoked = (trust.merged(TrustStore.read(known)) if known.exists() else trust).revoked
     for authority in trust.authorities:
         click.echo(f"authority of {shown(cluster_of(authority))}: {_validity(authority)}, {config.identity.ca}")
     certificate = read_certificate(config.identity.certificate)
@@ -55,7 +55,7 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
     key, certificate, both = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
     _refuse_existing(key, certificate, both)
     authority = Authority.create(cluster)
-    trust, former = Trust.of(authority), Trust.read(after) if after else None
+    trust, former = TrustStore.of(authority), TrustStore.read(after) if after else None
     _make_folder(folder)
     write_atomically(key, key_pem(authority.key), 0o600)
     write_atomically(certificate, trust.pem, 0o644)
@@ -96,7 +96,7 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     """Issue the certificate that REQUEST asks for."""
     out = out or request.with_suffix(".pem")
     _refuse_existing(out)
-    registry = Registry.open(folder)
+    registry = CaStore.open(folder)
     certificate = registry.authority.issue_from_request(read_file(request), host=host)
     name = node_name_of(certificate) or ""
     if not renew and registry.in_force(name, datetime.now(UTC)):
@@ -113,7 +113,7 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
 @_authority
 def list_(folder: Path) -> None:
     """List the certificates that the authority issued, and which of them are revoked."""
-    registry = Registry.open(folder)
+    registry = CaStore.open(folder)
     revoked = registry.revoked
     click.echo(
         f"authority of {shown(cluster_of(registry.authority.certificate))}: {_validity(registry.authority.certificate)}"
@@ -128,7 +128,7 @@ def list_(folder: Path) -> None:
 @click.argument("what", metavar="NODE_OR_FILE", nargs=-1, required=True)
 def revoke(folder: Path, what: tuple[str, ...]) -> None:
     """Revoke the certificates of a node, or the one in a file. Then distribute the list."""
-    registry = Registry.open(folder)
+    registry = CaStore.open(folder)
     for each in what:
         fresh = registry.revoke(each)
         for certificate in fresh:
@@ -177,7 +177,11 @@ def install(file: Path, certificate: Path) -> None:
         belongs = load_pem_private_key(content, None).public_key() == fresh.public_key()
     except MALFORMED:
         raise OperatorError(f"{key}: is not a private key; make a new one: p2pfl-node pki renew") from None
-    if not belongs or node_name_of(fresh) != config.node or Trust.read(config.identity.ca).issuer_of(fresh) is None:
+    if (
+        not belongs
+        or node_name_of(fresh) != config.node
+        or TrustStore.read(config.identity.ca).issuer_of(fresh) is None
+    ):
         raise OperatorError(f"{certificate}: is not the answer to this node's request; nothing was changed")
     write_atomically(config.identity.private_key, content, 0o600)
     write_atomically(config.identity.certificate, certificate_pem(fresh), 0o644)

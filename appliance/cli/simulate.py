@@ -21,7 +21,7 @@ from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation import Simulation
 from appliance.operator.learning import judged_by
 from appliance.words.errors import OperatorError
-from appliance.words.measures import Measure
+from appliance.words.measures import MetricSpec
 from appliance.words.models import Gain, Metrics
 from appliance.words.settings import Aggregation, Data, StrategyName
 from appliance.words.studies import Study
@@ -129,7 +129,7 @@ def _learning(study: Study, shards: Sequence[Data], code: Path | None) -> Iterat
         yield simulation, progress
 
 
-def _table(curves: Mapping[StrategyName, Sequence[Metrics]], measure: Measure) -> Table:
+def _table(curves: Mapping[StrategyName, Sequence[Metrics]], measure: MetricSpec) -> Table:
     found = table("after round", *curves, right=("after round", *curves))
     for number, reached in enumerate(zip(*curves.values(), strict=True)):
         found.add_row(str(number), *(_figure(measure, metrics) for metrics in reached))
@@ -151,7 +151,7 @@ def _names(data: Sequence[tuple[str, Path | None]]) -> list[str]:
     return [file.stem for file in files] if len({file.stem for file in files}) == len(files) else list(map(str, files))
 
 
-def _gains(names: Sequence[str], gains: Sequence[tuple[Gain, int]], measure: Measure) -> Table:
+def _gains(names: Sequence[str], gains: Sequence[tuple[Gain, int]], measure: MetricSpec) -> Table:
     numbers = ("rows", "alone", "together", "with its own part", "loss saved")
     found = table("site", *numbers, right=numbers)
     for name, (gain, rows) in zip(names, gains, strict=True):
@@ -161,19 +161,19 @@ def _gains(names: Sequence[str], gains: Sequence[tuple[Gain, int]], measure: Mea
     return found
 
 
-def _figure(measure: Measure, metrics: Metrics) -> str:
+def _figure(measure: MetricSpec, metrics: Metrics) -> str:
     value = measure.value_of(metrics)
     return "-" if value is None else f"{value:.4f}"
 
 
-def _line(name: str, curve: Sequence[Metrics], measure: Measure) -> Line:
+def _line(name: str, curve: Sequence[Metrics], measure: MetricSpec) -> Line:
     """Return a strategy's line for a chart, without the rounds that lack this metric."""
     values = {number: value for number, metrics in enumerate(curve) if (value := measure.value_of(metrics)) is not None}
     return Line(name, list(values), list(values.values()))
 
 
 def _draw(
-    study: Study, sites: int, curves: Mapping[StrategyName, Sequence[Metrics]], folder: Path, measure: Measure
+    study: Study, sites: int, curves: Mapping[StrategyName, Sequence[Metrics]], folder: Path, measure: MetricSpec
 ) -> None:
     lines = [_line(name, curve, measure) for name, curve in curves.items()]
     title = f"{study.name} on {sites} simulated sites"

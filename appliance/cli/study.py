@@ -21,7 +21,7 @@ from appliance.operator.views import StudyDetails
 from appliance.steering import deciding
 from appliance.trainer.code import differences
 from appliance.words.ids import short
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from appliance.words.settings import LEAST_UPDATES, Data, TaskSettings
 from appliance.words.sites import REASONS, REFUSED
 
@@ -167,7 +167,7 @@ def _steering(to: str, text: str, done: str) -> None:
     @NAME
     def steer(file: Path, name: str) -> None:
         api = NodeApi(load(file).state)
-        api.ask(msgspec.convert({"type": "Steer", "study": name, "to": to}, Steer))
+        api.ask(msgspec.convert({"type": "Steer", "study": name, "to": to}, SetStudyState))
         click.echo(done.format(name))
 
 
@@ -182,5 +182,5 @@ _steering("stop", "End a study for good. Its models stay.", "the study {} is fin
 @click.confirmation_option(prompt="This removes all models of the study on every node. Go on?")
 def delete(file: Path, name: str) -> None:
     """Delete a study, its lineage and its models on every node."""
-    NodeApi(load(file).state).ask(Steer(name, "delete"))
+    NodeApi(load(file).state).ask(SetStudyState(name, "delete"))
     click.echo(f"the study {name} is deleted")

@@ -61,11 +61,11 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 
 def _session(config: Config, folder: Path, study: Study) -> "Session":
-    from appliance.trainer.own.model import OwnModel  # noqa: PLC0415 - loads PyTorch, a second
+    from appliance.trainer.own.model import LocalModel  # noqa: PLC0415 - loads PyTorch, a second
     from appliance.trainer.session import Session, trainer_for  # noqa: PLC0415 - as above
 
     logs.set_up(config.node, config.logging.level)
     learner = trainer_for(study, config.data, config.trainer, folder, config.studies.code)
     save_s = config.trainer.checkpoint_s
-    own = None if study.only_judges else OwnModel(learner, study, folder, save_s=save_s, clock=system_clock)
+    own = None if study.only_judges else LocalModel(learner, study, folder, save_s=save_s, clock=system_clock)
     return Session(learner, save_s, folder / "checkpoint", system_clock, own=own)

@@ -22,8 +22,8 @@ from appliance.config import config, template
 from appliance.config.config import Config
 from appliance.config.study_file import parse_study, render_study
 from appliance.mesh.pki.authority import Authority, certificate_pem, key_pem, new_key
-from appliance.mesh.pki.registry import Registry
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.registry import CaStore
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.files import fsync_folder, write_atomically
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
@@ -185,11 +185,11 @@ def _machine(host: str) -> str:
 
 def _build(draft: Path, plan: ClusterPlan) -> None:
     authority = Authority.create(plan.name)
-    ca = Trust.of(authority).pem
+    ca = TrustStore.of(authority).pem
     home = _folder(draft / "ca")
     write_atomically(home / "ca.key", key_pem(authority.key), _PRIVATE)
     write_atomically(home / "ca.pem", ca, _PUBLIC)
-    registry = Registry(home, authority)
+    registry = CaStore(home, authority)
     members = _members(plan)
     for number, (node, member) in enumerate(members.items()):
         home = _folder(draft / node)

@@ -3,17 +3,17 @@
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from appliance.raft.contradictions import Contradiction
-from appliance.raft.durable import Roll
+from appliance.raft.contradictions import Equivocation
+from appliance.raft.durable import VoterHistory
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.ready import Role
-from appliance.raft.stretch import Stretch
+from appliance.raft.stretch import CertifiedEntries
 from appliance.words.ids import NodeName, Term
 from appliance.words.settings import Member
 
 
-class Application(Protocol):
+class StateMachine(Protocol):
     """What the committed entries are applied to. All of it is called on the event loop, and must not block it.
 
     An error that any of these raises ends consensus on this node, as a disk that fails does.
@@ -28,10 +28,10 @@ class Application(Protocol):
         Entries without meaning to the application (kinds ``leads`` and ``members``) are among them.
         """
 
-    def on_shown(self, stretch: Stretch, roll: Roll) -> None:
+    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         """This can show auditors what was committed, and who may sign. After a start, some of it comes again."""
 
-    def on_contradiction(self, found: Contradiction) -> None:
+    def on_contradiction(self, found: Equivocation) -> None:
         """Members have signed what can't both be honest."""
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:

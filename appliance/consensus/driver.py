@@ -11,10 +11,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from appliance.consensus.application import Application
+from appliance.consensus.application import StateMachine
 from appliance.consensus.liveness import Liveness
-from appliance.consensus.losses import LossWatch
-from appliance.consensus.partners import Partners
+from appliance.consensus.losses import LogFaultMonitor
+from appliance.consensus.partners import PeerAddresses
 from appliance.consensus.places import check_places, members_of, membership_of
 from appliance.consensus.signatures import Signatures
 from appliance.consensus.status import ConsensusStatus, status_of
@@ -79,7 +79,7 @@ class ConsensusDriver:
         folder: Path,
         random: random.Random,
         clock: Clock,
-        application: Application,
+        application: StateMachine,
         lanes: Transport,
         signatures: Signatures,
         compact_after: int = COMPACT_AFTER,
@@ -101,8 +101,8 @@ class ConsensusDriver:
         self._bootstrap = told.without(me) if joins else told
         self._inbox: list[Callable[[Monotonic], None]] = []
         self._answers: list[asyncio.Future[None]] = []
-        self._partners = Partners()
-        self._losses = LossWatch()
+        self._partners = PeerAddresses()
+        self._losses = LogFaultMonitor()
         self._met: set[NodeName] = set()
         self._parted: set[NodeName] = set()
         """Peers whose connections have ended."""
@@ -208,7 +208,7 @@ class ConsensusDriver:
         return None if snapshot is None else encode_snapshot(snapshot)
 
     def install(self, sender: NodeName, content: bytes) -> None:
-        """Take in a snapshot that ``Application.fetch_snapshot`` asked for. Raises RemoteError if it is not valid."""
+        """Take in a snapshot that ``StateMachine.fetch_snapshot`` asked for. Raises RemoteError if it is not valid."""
         snapshot = decode_snapshot(content)
         self._inbox.append(lambda now: self._raft.install(sender, snapshot, now))
         self._awake.set()

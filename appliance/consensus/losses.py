@@ -8,7 +8,7 @@ from appliance.raft.memory import LostEntries
 _log = logging.getLogger(__name__)
 
 
-class LossWatch:
+class LogFaultMonitor:
     """What is wrong with the logs of this cluster.
 
     Attributes:

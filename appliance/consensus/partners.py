@@ -9,7 +9,7 @@ FAREWELL_S = 60.0
 """Seconds for which a removed node is still heard. If it missed its removal, it asks for votes, and is told."""
 
 
-class Partners:
+class PeerAddresses:
     """Where each of them is reached."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from appliance.consensus.application import Application
+from appliance.consensus.application import StateMachine
 from appliance.consensus.liveness import Liveness
 from appliance.consensus.places import membership_of
 from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, load, read_secret
@@ -54,7 +54,7 @@ class RaftosEngine:
         settings: Consensus,
         folder: Path,
         clock: Clock,
-        application: Application,
+        application: StateMachine,
     ) -> None:
         self._raftos = load()
         for name, member in cluster.members.items():

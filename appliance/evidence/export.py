@@ -9,13 +9,13 @@ import msgspec
 from appliance.evidence.store import Found, said
 from appliance.raft.beginning import TERMS
 from appliance.raft.chain import digest_of
-from appliance.raft.durable import Roll
+from appliance.raft.durable import VoterHistory
 from appliance.raft.membership import encode_membership
-from appliance.raft.messages import Entry, Hash, Index, Mark, Proof
+from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
 from appliance.raft.proof import content_of
 from appliance.words.ids import NodeName, RequestId
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Decide, Demand, Demanded, StartStudy, read_demand
+from appliance.words.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, read_demand
 from appliance.words.studies import Study
 
 FORMAT = "p2pfl-node evidence 1"
@@ -45,7 +45,7 @@ def evidence_of(
     decided: dict[NodeName, bool] = {}
     requests: set[RequestId] = set()
     signed: set[tuple[int, bool]] = set()
-    histories: list[Roll] = []
+    histories: list[VoterHistory] = []
     steps = []
     for roll, stretch in kept.stretches:
         if not histories or histories[-1].first != roll.first or len(roll.changes) < len(histories[-1].changes):
@@ -59,11 +59,11 @@ def evidence_of(
                 is_shown = entry.index > start and models.get(_place(found)) == found and _place(found) not in signed
                 if is_shown:
                     signed.add(_place(found))
-            elif isinstance(found, Demanded) and (demand := read_demand(found)).request not in requests:
+            elif isinstance(found, SignedRequest) and (demand := read_demand(found)).request not in requests:
                 requests.add(demand.request)
                 is_shown = entry.index == start or (entry.index > start and _is_decision(demand, study))
                 if is_shown:
-                    decided[demand.by] = not isinstance(demand.change, Decide) or demand.change.approves
+                    decided[demand.by] = not isinstance(demand.change, SetApproval) or demand.change.approves
             shown.append(entry if is_shown else digest_of(entry))
         if any(isinstance(each, Entry) for each in shown):
             steps.append({"history": len(histories) - 1, **_step(stretch.before, shown, stretch.proof)})
@@ -109,7 +109,7 @@ def _find_start(kept: Found, study: Study, started: tuple[NodeName, float]) -> I
     """Return the index of the request that started the study; 0 if this node does not have it."""
     for _, stretch in kept.stretches:
         for entry in stretch.entries:
-            if isinstance(found := said(entry), Demanded):
+            if isinstance(found := said(entry), SignedRequest):
                 demand = read_demand(found)
                 is_start = isinstance(demand.change, StartStudy) and demand.change.study == study
                 if is_start and (demand.by, found.at) == started:
@@ -117,17 +117,17 @@ def _find_start(kept: Found, study: Study, started: tuple[NodeName, float]) -> I
     return 0
 
 
-def _is_decision(demand: Demand, study: Study) -> bool:
+def _is_decision(demand: SiteRequest, study: Study) -> bool:
     change = demand.change
-    return isinstance(change, Decide) and (change.study, change.digest) == (study.name, study.digest)
+    return isinstance(change, SetApproval) and (change.study, change.digest) == (study.name, study.digest)
 
 
-def _history(roll: Roll) -> dict[str, Any]:
+def _history(roll: VoterHistory) -> dict[str, Any]:
     changes = [_step(change.before, [change.entry, *change.then], change.proof) for change in roll.changes]
     return {"first": _text(encode_membership(roll.first)), "changes": changes}
 
 
-def _step(before: Mark, entries: Iterable[Entry | Hash], proof: Proof) -> dict[str, Any]:
+def _step(before: LogPoint, entries: Iterable[Entry | Hash], proof: QuorumCertificate) -> dict[str, Any]:
     """Return consecutive entries, some only as hashes, and the signatures under the last one."""
     return {
         "before": {"index": before.index, "chain": before.chain.hex()},
@@ -139,7 +139,7 @@ def _step(before: Mark, entries: Iterable[Entry | Hash], proof: Proof) -> dict[s
     }
 
 
-def _proof(proof: Proof) -> dict[str, Any]:
+def _proof(proof: QuorumCertificate) -> dict[str, Any]:
     signatures = {node: _text(signature) for node, signature in proof.signatures.items()}
     return {"claim": _text(content_of(proof.claim)), "signatures": signatures}
 

@@ -15,16 +15,16 @@ from typing import NamedTuple, TypeGuard
 
 import msgspec
 
-from appliance.raft.durable import Roll
-from appliance.raft.messages import Entry, Index, Proof, Record
-from appliance.raft.stretch import Stretch
+from appliance.raft.durable import VoterHistory
+from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
+from appliance.raft.stretch import CertifiedEntries
 from appliance.rounds.lineage import MOST
 from appliance.storage import frames
 from appliance.storage.files import read_if_there, set_aside, state_error, write_atomically, write_fully
 from appliance.words.entries import Said, read_entry
 from appliance.words.ids import StudyName, Version
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Decide, Demanded, StartStudy, read_demand
+from appliance.words.requests import SetApproval, SignedRequest, StartStudy, read_demand
 
 TRIM_AFTER = MOST
 """After this many new stretches, the oldest versions are removed."""
@@ -39,9 +39,9 @@ class _Kept(Record, frozen=True):
         roll: the members who may sign, if they have changed since the frame before.
     """
 
-    roll: Roll | None = None
-    stretch: Stretch | None = None
-    contradiction: tuple[Proof, Proof] | None = None
+    roll: VoterHistory | None = None
+    stretch: CertifiedEntries | None = None
+    contradiction: tuple[QuorumCertificate, QuorumCertificate] | None = None
 
 
 class Found(NamedTuple):
@@ -52,8 +52,8 @@ class Found(NamedTuple):
         contradictions: pairs of proofs. A node that signed both has lied, or ran on an old copy of its state.
     """
 
-    stretches: list[tuple[Roll, Stretch]]
-    contradictions: list[tuple[Proof, Proof]]
+    stretches: list[tuple[VoterHistory, CertifiedEntries]]
+    contradictions: list[tuple[QuorumCertificate, QuorumCertificate]]
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -63,8 +63,8 @@ _decoder = msgspec.msgpack.Decoder(_Kept)
 def said(entry: Entry) -> Said | None:
     """Return an entry's content; None if it doesn't matter to an auditor of a study."""
     found = read_entry(entry.data) if entry.kind == "data" else None
-    if isinstance(found, Demanded):
-        return found if isinstance(read_demand(found).change, StartStudy | Decide) else None
+    if isinstance(found, SignedRequest):
+        return found if isinstance(read_demand(found).change, StartStudy | SetApproval) else None
     return found if isinstance(found, GlobalModel) else None
 
 
@@ -74,8 +74,10 @@ class EvidenceStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[Stretch, Roll] | tuple[Proof, Proof]] = deque()
-        self._roll: Roll | None = None
+        self._waiting: deque[tuple[CertifiedEntries, VoterHistory] | tuple[QuorumCertificate, QuorumCertificate]] = (
+            deque()
+        )
+        self._roll: VoterHistory | None = None
         self._last: Index = 0
         self._frames = 0
         content = read_if_there(path) or b""
@@ -95,11 +97,11 @@ class EvidenceStore:
             _log.warning("%s can't be read from byte %d on; the whole file is kept as %s", self._path, end, kept)
         write_atomically(self._path, content[:end])
 
-    def add(self, stretch: Stretch, roll: Roll) -> None:
+    def add(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         """Queue committed entries for ``write``, which keeps them if they are new and about a study."""
         self._waiting.append((stretch, roll))
 
-    def accuse(self, first: Proof, second: Proof) -> None:
+    def accuse(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
         """Queue two proofs that contradict each other for ``write``."""
         self._waiting.append((first, second))
 
@@ -108,13 +110,13 @@ class EvidenceStore:
         with self._lock:
             while self._waiting:
                 match self._waiting[0]:
-                    case Stretch() as stretch, Roll() as roll:
+                    case CertifiedEntries() as stretch, VoterHistory() as roll:
                         self._write_stretch(stretch, roll)
-                    case Proof() as first, Proof() as second:
+                    case QuorumCertificate() as first, QuorumCertificate() as second:
                         self._append(frames.frame(_encoder.encode(_Kept(contradiction=(first, second)))))
                 self._waiting.popleft()
 
-    def _write_stretch(self, stretch: Stretch, roll: Roll) -> None:
+    def _write_stretch(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         news = stretch.after(self._last)
         if news is None or not any(map(said, news.entries)):
             return
@@ -143,7 +145,7 @@ class EvidenceStore:
     def read(self) -> Found:
         """Return the file's content. Raises StateError."""
         found = Found([], [])
-        roll: Roll | None = None
+        roll: VoterHistory | None = None
         for kept, _ in _parse(read_if_there(self._path) or b""):
             roll = kept.roll or roll
             if kept.contradiction is not None:
@@ -159,7 +161,7 @@ class EvidenceStore:
         for _, stretch in everything.stretches:
             newest |= {model.study: model.version for model in map(said, stretch.entries) if _is_version(model)}
         kept = [frames.frame(_encoder.encode(_Kept(contradiction=pair))) for pair in everything.contradictions]
-        former: Roll | None = None
+        former: VoterHistory | None = None
         for roll, stretch in everything.stretches:
             about = [each for each in map(said, stretch.entries) if each is not None]
             if all(_is_version(each) and each.version < newest[each.study] - MOST for each in about):

@@ -24,22 +24,22 @@ from appliance.exchange.envelopes.seal import content_key_of, open_content, seal
 from appliance.exchange.ports import KeyPool
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.exchange.sealed.sealed_update import SealedUpdate
-from appliance.exchange.sealed.tokens.mint import Mint
+from appliance.exchange.sealed.tokens.mint import TokenIssuer
 from appliance.exchange.sealed.tokens.token import Token
-from appliance.rounds.collected import Made
+from appliance.rounds.collected import AggregationResult
 from appliance.storage.checked import Absent
 from appliance.storage.files import open_folder
 from appliance.storage.models import ModelStore
 from appliance.words.errors import ApplianceError, RemoteError
 from appliance.words.ids import Digest, NodeName, Round, Term
-from appliance.words.locked_sums import Unlock
+from appliance.words.locked_sums import UnmaskShares
 from appliance.words.messages import (
+    DirectModelRequest,
+    EnvelopeMessage,
     ModelReply,
     ModelRequest,
-    ModelWanted,
     Receipt,
-    Sealed,
-    TokenSigned,
+    TokenReply,
     ToParticipant,
     Update,
     decode_to_leader,
@@ -52,7 +52,7 @@ from appliance.words.studies import FirstModel, Study
 
 ROUND_KEY_BYTES = 32
 
-ForAnExchange = OpenedUpdate | Unlock
+ForAnExchange = OpenedUpdate | UnmaskShares
 """What an envelope to the leader may hold, beside a request for a model."""
 
 
@@ -72,7 +72,7 @@ class _Opened:
     counts: Counts | ColumnSums
 
 
-class AggregatorWork:
+class AggregatorJobs:
     """The leader's secrets and updates. ``begin`` starts a term, ``end`` drops all that belongs to it.
 
     An update's content is in memory only while it is checked. Then it is kept in ``folder``, sealed as it came, and
@@ -101,7 +101,7 @@ class AggregatorWork:
         self._round: Round = 0
         self._private_key: PrivateKey | None = None
         self._round_key = random(ROUND_KEY_BYTES)
-        self._mint: Mint | None = None
+        self._mint: TokenIssuer | None = None
         self._strategy: Strategy | None = None
         self._encoding: Encoding = "float32"
         self._base_weights: Weights = {}
@@ -156,10 +156,10 @@ class AggregatorWork:
         self._base_weights = {} if encoding == "float32" else in_memory(base_arrays())
         self._strategy = strategy_for(study.aggregation if trains else Aggregation(), layout, base_arrays)
         token_key = self._keys.take_token_key()
-        self._mint = Mint(token_key, self._random)
+        self._mint = TokenIssuer(token_key, self._random)
         return public_der(token_key)
 
-    def sign_token(self, member: NodeName, blinded: bytes) -> TokenSigned:
+    def sign_token(self, member: NodeName, blinded: bytes) -> TokenReply:
         """Sign a member's token of the round.
 
         Raises:
@@ -167,7 +167,7 @@ class AggregatorWork:
         """
         if self._mint is None:
             raise RemoteError("token: no round is open")
-        return TokenSigned(self._term, self._round, self._mint.sign(member, blinded))
+        return TokenReply(self._term, self._round, self._mint.sign(member, blinded))
 
     def open(self, envelope: Content) -> ForAnExchange | ModelRequest:
         """Open an envelope that was sealed to the term's key.
@@ -183,7 +183,7 @@ class AggregatorWork:
         message = decode_to_leader(unpad(payload))
         if isinstance(message, ModelRequest) and len(payload) != padded_length(0):
             raise RemoteError("a request for a model has another length")  # relays must know it from an update
-        if isinstance(message, Unlock):
+        if isinstance(message, UnmaskShares):
             return message
         reply_to = load_recipient(message.reply_key, self._suite, message.reply_secret)
         if isinstance(message, ModelRequest):
@@ -241,7 +241,7 @@ class AggregatorWork:
         self._told.append(opened.counts)
         self._strategy = strategy
 
-    def answer(self, handle: int, *, accepted: bool, reason: str) -> Sealed | None:
+    def answer(self, handle: int, *, accepted: bool, reason: str) -> EnvelopeMessage | None:
         """Seal the receipt of an opened update, and forget the update."""
         opened = self._opened.pop(handle, None)
         if opened is None:
@@ -250,12 +250,12 @@ class AggregatorWork:
         receipt = Receipt(opened.update_id, accepted, reason, self._round_key)
         return _reply(receipt, opened.reply_to, self._term, self._round)
 
-    def serve(self, request: ModelRequest) -> Sealed | None:
+    def serve(self, request: ModelRequest) -> EnvelopeMessage | None:
         """Seal a model's bytes for the participant who asked; None if they are not here."""
         reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
         return self._seal_model(request.digest, reply_to, self._term, self._round)
 
-    def supply(self, wanted: ModelWanted, term: Term) -> Sealed | None:
+    def supply(self, wanted: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
         """Seal a model's bytes for a leader that lacks them; None if they are not here. On any thread.
 
         Raises:
@@ -263,13 +263,13 @@ class AggregatorWork:
         """
         return self._seal_model(wanted.digest, load_recipient(wanted.public_key, self._suite), term, 0)
 
-    def _seal_model(self, digest: Digest, recipient: RecipientKey, term: Term, round_: Round) -> Sealed | None:
+    def _seal_model(self, digest: Digest, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage | None:
         content = self._models.get(digest)
         if isinstance(content, Absent):
             return None
         return _reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
 
-    def aggregate(self) -> Made:
+    def aggregate(self) -> AggregationResult:
         """Make a model of the round's updates, once, and store it here; calculate the base's metrics from their counts.
 
         Raises:
@@ -281,11 +281,11 @@ class AggregatorWork:
         try:
             if isinstance(self._no_counts, ColumnSums):
                 sums = sum((told for told in self._told if isinstance(told, ColumnSums)), start=self._no_counts)
-                return Made(self._models.put(with_pooled(self._read(self._base), sums.pooled())))
+                return AggregationResult(self._models.put(with_pooled(self._read(self._base), sums.pooled())))
             judged = sum((told for told in self._told if isinstance(told, Counts)), start=self._no_counts).metrics()
             if self._kind == "judge":
-                return Made(self._base, judged)
-            return Made(self._models.put(serialise_model(strategy.result(), self._layout)), judged)
+                return AggregationResult(self._base, judged)
+            return AggregationResult(self._models.put(serialise_model(strategy.result(), self._layout)), judged)
         finally:
             self._drop_updates()
 
@@ -293,9 +293,9 @@ class AggregatorWork:
         """Seal a proposed model's bytes under the round key, for all who have a receipt."""
         return seal_under_key(self._read(digest), self._round_key, term=self._term, round=self._round)
 
-    def bring_back(self, digest: Digest) -> Made:
+    def bring_back(self, digest: Digest) -> AggregationResult:
         """Make sure that a former model is whole and durable here."""
-        return Made(self._models.put(self._read(digest)))
+        return AggregationResult(self._models.put(self._read(digest)))
 
     def _layout_of(self, base: Digest) -> ModelLayout:
         try:
@@ -313,6 +313,6 @@ def _close(opened: _Opened) -> None:
         opened.kept[0].close()
 
 
-def _reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> Sealed:
+def _reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:
     envelope = seal_parts(encode_parts(message), recipient, kind=EnvelopeKind.TO_PARTICIPANT, term=term, round=round_)
-    return Sealed(memoryview(envelope))
+    return EnvelopeMessage(memoryview(envelope))

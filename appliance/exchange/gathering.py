@@ -1,21 +1,21 @@
 """Which exchange a study means."""
 
-from appliance.exchange.sealed.gathering import SealedGathering
-from appliance.exchange.sealed.giving import SealedGiving
-from appliance.exchange.sum.gathering import SummedGathering
-from appliance.exchange.sum.giving import SummedGiving
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.gathering import Chair, Gathering
-from appliance.rounds.giving import Giving
-from appliance.rounds.transfer import Transfer
+from appliance.exchange.sealed.gathering import SealedCollector
+from appliance.exchange.sealed.giving import SealedSubmitter
+from appliance.exchange.sum.gathering import SecAggCollector
+from appliance.exchange.sum.giving import SecAggSubmitter
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.gathering import LeaderContext, UpdateCollector
+from appliance.rounds.giving import UpdateSubmitter
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.settings import ExchangeName
 
 
-def gathering_for(agenda: Agenda, chair: Chair, /) -> Gathering:
+def gathering_for(agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
     """Return what gathers the updates of a round on the leader."""
-    return SummedGathering(agenda, chair) if agenda.is_summed else SealedGathering(agenda, chair)
+    return SecAggCollector(agenda, chair) if agenda.is_summed else SealedCollector(agenda, chair)
 
 
-def givings(transfer: Transfer) -> dict[ExchangeName, Giving]:
+def givings(transfer: TransferTimeEstimate) -> dict[ExchangeName, UpdateSubmitter]:
     """Return how a site gives its updates, by exchange."""
-    return {"sealed": SealedGiving(transfer), "sum": SummedGiving()}
+    return {"sealed": SealedSubmitter(transfer), "sum": SecAggSubmitter()}

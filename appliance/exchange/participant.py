@@ -14,25 +14,25 @@ from appliance.exchange.envelopes.keys import PrivateKey, RecipientKey, Suite, k
 from appliance.exchange.envelopes.padding import pad, padded_length
 from appliance.exchange.envelopes.seal import open_envelope, open_under_key, seal_parts
 from appliance.exchange.ports import KeyPool, SiteTrainer
-from appliance.exchange.sealed.actions import ReceiptCame
+from appliance.exchange.sealed.actions import ReceiptReceived
 from appliance.exchange.sealed.encoder import UpdateEncoder
 from appliance.exchange.sealed.tokens.token import Token
 from appliance.exchange.sealed.tokens.wallet import Wallet
-from appliance.rounds.giving import FinishedUpdate, GivingEvent
-from appliance.site.assignment import Assignment, Order
+from appliance.rounds.giving import FinishedUpdate, SubmitterEvent
+from appliance.site.assignment import Assignment, WorkOrder
 from appliance.storage.checked import Absent
-from appliance.storage.judgements import Judgements
-from appliance.storage.models import KeptUpdate, ModelStore, UpdateStore
+from appliance.storage.judgements import EvaluationStore
+from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Digest, Round, Term, digest_of
 from appliance.words.messages import (
-    Announcement,
+    DirectModelRequest,
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
     ModelReply,
     ModelRequest,
-    ModelWanted,
     Receipt,
-    Sealed,
-    TokenWanted,
+    TokenRequest,
     Update,
     decode_to_participant,
     encode,
@@ -63,9 +63,9 @@ class OpenedReceipt:
     leader_key_id: bytes
 
     @property
-    def event(self) -> GivingEvent:
+    def event(self) -> SubmitterEvent:
         """The receipt as an event."""
-        return ReceiptCame(self.receipt.update_id, self.leader_key_id, self.receipt.accepted, self.receipt.reason)
+        return ReceiptReceived(self.receipt.update_id, self.leader_key_id, self.receipt.accepted, self.receipt.reason)
 
 
 class ReplyKeys:
@@ -92,7 +92,7 @@ class ReplyKeys:
             return self._keys.pop(key_id, None)
 
 
-class ParticipantWork:
+class ParticipantJobs:
     """Has the trainer train, and seals. ``train`` runs for long; ``stop`` and ``pause`` end it early.
 
     Attributes:
@@ -109,7 +109,7 @@ class ParticipantWork:
         keys: KeyPool,
         random: RandomBytes,
         *,
-        judgements: Judgements,
+        judgements: EvaluationStore,
         encoder: UpdateEncoder,
         wallet: Wallet,
         suite: Suite = "rsa",
@@ -133,7 +133,7 @@ class ParticipantWork:
 
     # --- on the event loop -------------------------------------------------------------------------------------------
 
-    def assign(self, order: Order) -> Assignment:
+    def assign(self, order: WorkOrder) -> Assignment:
         """Return what the trainer is to do next. Making a first model is not a training, and can't be paused."""
         assignment = Assignment(order)
         self._assigned = [*(each for each in self._assigned if not each.is_over), assignment]
@@ -183,7 +183,7 @@ class ParticipantWork:
         if done is None:
             return None
         what = order.study.name, order.round, order.base, done.samples, done.counts, done.epsilon
-        update = KeptUpdate(self._random(16), *what)
+        update = PendingUpdate(self._random(16), *what)
         with self._keeping:
             self._updates.keep(update, done.digest)
         self._note_quality(order, *filter(None, (done.counts, done.kept)))
@@ -191,7 +191,7 @@ class ParticipantWork:
             self._finished = assignment, done.samples
         return finished(update)
 
-    def _note_quality(self, order: Order, *counts: bytes) -> None:
+    def _note_quality(self, order: WorkOrder, *counts: bytes) -> None:
         if order.base is None or order.kind == "describe":
             return
         none = Counts.none(order.classes, order.metrics)
@@ -230,17 +230,17 @@ class ParticipantWork:
             if not isinstance(record, Absent) and record.update_id == update_id:
                 self._updates.drop()
 
-    def ask_token(self, term: Term, round_: Round, token_key: bytes) -> TokenWanted:
+    def ask_token(self, term: Term, round_: Round, token_key: bytes) -> TokenRequest:
         """Return the request for this node's token of a round. Raises RemoteError if the token key is not valid."""
-        return TokenWanted(term, round_, self._wallet.ask(load_public(token_key), key_id_of(token_key)))
+        return TokenRequest(term, round_, self._wallet.ask(load_public(token_key), key_id_of(token_key)))
 
     def take_token(self, token_key: bytes, signature: bytes) -> None:
         """Keep the token that the leader signed. Raises RemoteError if it is not valid."""
         self._token = token_key, self._wallet.take(load_public(token_key), key_id_of(token_key), signature)
 
     def seal_update(
-        self, update_id: bytes, announcement: Announcement, token_key: bytes, encoding: Encoding
-    ) -> Sealed | Absent | None:
+        self, update_id: bytes, announcement: LeaderKeyAnnouncement, token_key: bytes, encoding: Encoding
+    ) -> EnvelopeMessage | Absent | None:
         """Seal the kept update to the leader, encoded as the round takes it, with the round's token and a fresh reply
         key in it. None if another update is kept by now, or the token is of another round; ``Absent`` if none is kept.
 
@@ -270,22 +270,22 @@ class ParticipantWork:
         content = pad(padded_length(len(weights) + len(record.counts)), *encode_parts(update))
         return self._seal(content, announcement, record.round)
 
-    def seal_request(self, digest: Digest, announcement: Announcement) -> Sealed:
+    def seal_request(self, digest: Digest, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
         """Seal a request for a model's bytes to the leader."""
         reply_to = self.reply_keys.hold(self._keys.take_reply_key(), announcement.key_id)
         request = ModelRequest(digest, reply_to.encoding, reply_to.secret)
         return self._seal(pad(padded_length(0), encode(request)), announcement, 0)
 
-    def want_model(self, digest: Digest) -> ModelWanted:
+    def want_model(self, digest: Digest) -> DirectModelRequest:
         """Return an unsealed request for a model's bytes, for when there is no leader's key. They are to be sealed to a
         fresh key: a long one, as no secret can be sent with it.
         """
-        return ModelWanted(digest, self.reply_keys.hold(self._keys.take(), b"").encoding)
+        return DirectModelRequest(digest, self.reply_keys.hold(self._keys.take(), b"").encoding)
 
-    def _seal(self, content: Sequence[Content], announcement: Announcement, round_: Round) -> Sealed:
+    def _seal(self, content: Sequence[Content], announcement: LeaderKeyAnnouncement, round_: Round) -> EnvelopeMessage:
         recipient = load_recipient(announcement.public_key, self._suite)
         envelope = seal_parts(content, recipient, kind=EnvelopeKind.TO_LEADER, term=announcement.term, round=round_)
-        return Sealed(memoryview(envelope))
+        return EnvelopeMessage(memoryview(envelope))
 
     def open_answer(self, envelope: Content, key_id: bytes) -> OpenedReceipt | Digest:
         """Open an answer; a model in it is made durable and named by its digest.
@@ -317,6 +317,6 @@ class ParticipantWork:
         return self._models.put(content)
 
 
-def finished(update: KeptUpdate) -> FinishedUpdate:
+def finished(update: PendingUpdate) -> FinishedUpdate:
     """Return what the participant's decisions need of a kept update."""
     return FinishedUpdate(update.update_id, update.study, update.round, update.base, update.epsilon)

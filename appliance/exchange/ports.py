@@ -6,8 +6,8 @@ from typing import Protocol, Self
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 from appliance.exchange.envelopes.keys import PrivateKey
-from appliance.rounds.training import TrainerStanding
-from appliance.site.assignment import Assignment, HandedIn, SpareTime
+from appliance.rounds.training import TrainerStatus
+from appliance.site.assignment import Assignment, IdlePolicy, WorkResult
 
 
 class KeyPool(Protocol):
@@ -29,7 +29,7 @@ class KeyPool(Protocol):
 class SiteTrainer(Protocol):
     """This site's trainer, as the node sees it. ``appliance.site.desk`` explains each part."""
 
-    spare: SpareTime
+    spare: IdlePolicy
 
-    def do(self, assignment: Assignment) -> HandedIn | None: ...
-    def standing(self) -> TrainerStanding: ...
+    def do(self, assignment: Assignment) -> WorkResult | None: ...
+    def standing(self) -> TrainerStatus: ...

@@ -10,7 +10,7 @@ import msgspec
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.sums import ColumnSums
 from appliance.trainer import tasks
-from appliance.trainer.own.model import OwnModel
+from appliance.trainer.own.model import LocalModel
 from appliance.trainer.privacy.opening import open_account
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
@@ -67,7 +67,7 @@ class SimulatedSite:
     def gain(self, common: bytes) -> tuple[Gain, int]:
         """Return what a common model is worth to the site, and on how many rows the site trains."""
         trainer, found = _trainer(self), list[Gain]()
-        own = OwnModel(trainer, _study(self), self.cache, save_s=0, clock=system_clock)
+        own = LocalModel(trainer, _study(self), self.cache, save_s=0, clock=system_clock)
         own.saw(digest_of(common))
         own.work(Event(), lambda _: common, found.append)
         return found[0], trainer.samples

@@ -20,7 +20,7 @@ from appliance.aggregation.state import network_in, parse_model, serialise_model
 from appliance.aggregation.strategies import strategy_for
 from appliance.aggregation.sums import ColumnSums, columns_to_tell, with_pooled
 from appliance.aggregation.validation import parse_update
-from appliance.rounds.best import Best, Judged
+from appliance.rounds.best import BestModelTracker, EvaluatedModel
 from appliance.trainer import datasets
 from appliance.words.ids import digest_of
 from appliance.words.models import Gain, Metrics
@@ -68,7 +68,7 @@ class Simulation:
 
         Raises OperatorError if a site can't train.
         """
-        race, is_fresh = Best(self._measure), not self._is_given
+        race, is_fresh = BestModelTracker(self._measure), not self._is_given
         model = self.best = self.first
         for number in range(1, rounds + 1):
             layout = network_in(model)
@@ -79,7 +79,7 @@ class Simulation:
                 counts += counts.parsed(told)
             metrics = _metrics(counts)
             yield metrics
-            judged = Judged(number - 1, digest_of(model), metrics)
+            judged = EvaluatedModel(number - 1, digest_of(model), metrics)
             why = race.fallen(judged, aggregation.most_drop)
             race.take(judged, is_trained=number > is_fresh)
             if race.judged is judged:
@@ -88,7 +88,7 @@ class Simulation:
                 self.went_back.append(f"after round {number}: {why}")
                 race.returned(digest_of(self.best))
             model = self.best if why else serialise_model(strategy.result(), layout)
-        judged = Judged(rounds, digest_of(model), self.judge(model))
+        judged = EvaluatedModel(rounds, digest_of(model), self.judge(model))
         race.take(judged, is_trained=True)
         if race.judged is judged:
             self.best = model

@@ -2,7 +2,7 @@
 
 import logging
 
-from appliance.mesh.rates import Turnstile
+from appliance.mesh.rates import KeyedRateLimiter
 from appliance.words.clock import Clock
 from appliance.words.throttle import Throttle
 
@@ -17,13 +17,13 @@ THIS_NODE = "this node"
 _CURES = {STRANGERS: "close the mesh port to them in the firewall"}
 
 
-class Complaints:
+class PeerFaultLog:
     """Logs a complaint about a peer once a minute, and few different ones: a peer may choose numbers in a reason."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._turns = Throttle(_INTERVAL_S)
-        self._kinds = Turnstile(_KINDS_PER_MINUTE / _INTERVAL_S, _KINDS_PER_MINUTE)
+        self._kinds = KeyedRateLimiter(_KINDS_PER_MINUTE / _INTERVAL_S, _KINDS_PER_MINUTE)
 
     def say(self, peer: str, reason: str, latest: str = "") -> None:
         """Log a warning, if it is its turn.

@@ -8,10 +8,10 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from appliance.mesh.complaints import STRANGERS, THIS_NODE, Complaints
+from appliance.mesh.complaints import STRANGERS, THIS_NODE, PeerFaultLog
 from appliance.mesh.connection import Connection
-from appliance.mesh.rates import Turnstile
-from appliance.mesh.room import Room
+from appliance.mesh.rates import KeyedRateLimiter
+from appliance.mesh.room import EvictingSet
 from appliance.words.clock import Clock
 
 PROVE_WITHIN_S = 5.0
@@ -26,7 +26,7 @@ _SHUTDOWN_S = 2.0
 _NO_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 
-class Door:
+class TlsAcceptor:
     """Accepts connections and has them prove a certificate of the authority, or end.
 
     Attributes:
@@ -38,15 +38,15 @@ class Door:
         tls: ssl.SSLContext,
         members: int,
         make: Callable[[socket.socket, str], Connection],
-        complaints: Complaints,
+        complaints: PeerFaultLog,
         clock: Clock,
     ) -> None:
         self.tls = tls
         self._make = make
         self._complaints = complaints
         self._clock = clock
-        self._unproven: Room[Connection] = Room()
-        self._turnstile = Turnstile(0.0, 0.0)
+        self._unproven: EvictingSet[Connection] = EvictingSet()
+        self._turnstile = KeyedRateLimiter(0.0, 0.0)
         self._deadlines: dict[Connection, asyncio.TimerHandle] = {}
         self._handshakes: set[asyncio.Task[None]] = set()
         self._listeners: list[socket.socket] = []
@@ -56,7 +56,7 @@ class Door:
         """Set the bounds for a cluster of this size, whose nodes may all call at once, and from one address."""
         self._unproven.per_group = 16 + 2 * members
         self._unproven.total = 64 + 4 * members
-        self._turnstile = Turnstile(HANDSHAKES_PER_S, 32.0 + 4 * members)
+        self._turnstile = KeyedRateLimiter(HANDSHAKES_PER_S, 32.0 + 4 * members)
 
     async def open(self, host: str, port: int) -> None:
         """Listen. Raises OSError."""

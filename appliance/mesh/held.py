@@ -5,7 +5,7 @@ import asyncio
 _MOST_BYTES = 64 * 1024
 
 
-class HeldConnection(asyncio.Protocol):
+class BufferedConnection(asyncio.Protocol):
     """Keeps the bytes that come until somebody takes the connection over.
 
     Attributes:

@@ -10,20 +10,29 @@ from appliance.exchange.envelopes.format import parse_header
 from appliance.words.errors import RemoteError
 from appliance.words.fields import wire_tag
 from appliance.words.ids import Identifier, Term
-from appliance.words.locked_sums import Masked
-from appliance.words.messages import HandedOn, MeshMessage, Sealed, Signed, SnapshotReply, decode_statement
+from appliance.words.locked_sums import MaskedUpdate
+from appliance.words.messages import (
+    EnvelopeMessage,
+    MeshMessage,
+    RelayedEnvelope,
+    SignedStatement,
+    SnapshotReply,
+    decode_statement,
+)
 
 SHORT_MESSAGE_BYTES = 128 * 1024
 """A message that carries no model and no snapshot is shorter."""
 
-LONG_TYPES = frozenset(wire_tag(kind) for kind in (HandedOn, Masked, Sealed, Signed, SnapshotReply))
+LONG_TYPES = frozenset(
+    wire_tag(kind) for kind in (RelayedEnvelope, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
+)
 
 
-class Label(Struct, frozen=True, omit_defaults=True):
+class MessageHeaders(Struct, frozen=True, omit_defaults=True):
     """What a message's headers say. A peer may write anything there: it is a hint until the message itself is read.
 
     Attributes:
-        term: of a ``Signed``, the term of its statement.
+        term: of a ``SignedStatement``, the term of its statement.
         key_id: of a message that carries an envelope, the key that opens it.
     """
 
@@ -37,19 +46,19 @@ class Label(Struct, frozen=True, omit_defaults=True):
         return {name: str(value) for name, value in msgspec.to_builtins(self).items()}
 
 
-def label_of(message: MeshMessage) -> Label:
+def label_of(message: MeshMessage) -> MessageHeaders:
     """Return the label that a message must have. Raises RemoteError if there is no statement or no envelope in it."""
     kind = wire_tag(type(message))
-    if isinstance(message, Signed):
-        return Label(kind, term=decode_statement(message.payload).term)
-    if isinstance(message, Sealed | HandedOn):
-        return Label(kind, key_id=parse_header(message.envelope).key_id)
-    return Label(kind)
+    if isinstance(message, SignedStatement):
+        return MessageHeaders(kind, term=decode_statement(message.payload).term)
+    if isinstance(message, EnvelopeMessage | RelayedEnvelope):
+        return MessageHeaders(kind, key_id=parse_header(message.envelope).key_id)
+    return MessageHeaders(kind)
 
 
-def read_label(headers: Mapping[str, str]) -> Label:
+def read_label(headers: Mapping[str, str]) -> MessageHeaders:
     """Read a message's label from its HTTP headers. Raises RemoteError if the headers have no label."""
     try:
-        return msgspec.convert({name.lower(): value for name, value in headers.items()}, Label, strict=False)
+        return msgspec.convert({name.lower(): value for name, value in headers.items()}, MessageHeaders, strict=False)
     except msgspec.ValidationError:
         raise RemoteError("sent a message whose HTTP headers don't say what it is") from None

@@ -26,10 +26,10 @@ _OPTIONS = (
 """Linux's numbers: Python names only the first."""
 
 
-class LaneKeeper(Protocol):
+class StreamOwner(Protocol):
     """The owner of the lanes to one peer."""
 
-    def heard(self, lane: "Lane", kind: int, content: bytes) -> None:
+    def heard(self, lane: "ConsensusStream", kind: int, content: bytes) -> None:
         """A frame came. Raises RemoteError if it ends the lane."""
 
     def pace(self, size: int, frames: int) -> float:
@@ -41,11 +41,11 @@ class LaneKeeper(Protocol):
     def alive(self) -> bytes:
         """Return what an ``ALIVE`` says."""
 
-    def lost(self, lane: "Lane", reason: BaseException | None) -> None:
+    def lost(self, lane: "ConsensusStream", reason: BaseException | None) -> None:
         """A lane has ended."""
 
 
-class Lane(asyncio.Protocol):
+class ConsensusStream(asyncio.Protocol):
     """This node's end of a lane.
 
     Attributes:
@@ -57,7 +57,7 @@ class Lane(asyncio.Protocol):
         greeting: done when the peer has said who it is; the result is the error that ended the lane before, or None.
     """
 
-    def __init__(self, keeper: LaneKeeper, *, slot: int | None = None, through: NodeName = "") -> None:
+    def __init__(self, keeper: StreamOwner, *, slot: int | None = None, through: NodeName = "") -> None:
         self.opened_here = slot is not None
         self.slot = slot
         self.through = through

@@ -5,14 +5,14 @@ import secrets
 import zlib
 from collections.abc import Callable, Collection, Mapping
 
-from appliance.mesh.complaints import Complaints
+from appliance.mesh.complaints import PeerFaultLog
 from appliance.mesh.dialling import Dialler
 from appliance.mesh.frames import FrameKind
-from appliance.mesh.lane import Lane
-from appliance.mesh.pair import Pair
+from appliance.mesh.lane import ConsensusStream
+from appliance.mesh.pair import PeerStreams
 from appliance.mesh.pki.identity import LANE
 from appliance.mesh.reasons import reason_of
-from appliance.mesh.ways import Serve, Ways
+from appliance.mesh.ways import Relay, Serve
 from appliance.words.ids import NodeName
 from appliance.words.settings import Member
 
@@ -20,22 +20,22 @@ _Heard = Callable[[NodeName, bytes], None]
 _Tell = Callable[[NodeName], None]
 
 
-class Lanes:
+class StreamManager:
     """Keeps two lanes to each peer. Its methods run on the event loop.
 
     Args:
         serve: takes a connection on which a peer will send the requests.
     """
 
-    def __init__(self, node: NodeName, cluster: str, dialler: Dialler, complaints: Complaints, serve: Serve) -> None:
+    def __init__(self, node: NodeName, cluster: str, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
         self.cluster = cluster
         self.start = secrets.token_bytes(8)
-        self.ways = Ways(self, dialler, complaints, serve)
+        self.ways = Relay(self, dialler, complaints, serve)
         self._node = node
         self._dialler = dialler
         self._complaints = complaints
         self._members: dict[NodeName, Member] = {}
-        self._pairs: dict[NodeName, Pair] = {}
+        self._pairs: dict[NodeName, PeerStreams] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._heard: _Heard = lambda *_: None
         self._met: _Tell = lambda _: None
@@ -53,9 +53,9 @@ class Lanes:
                 self._close(pair)
         self._members = dict(members)
         for peer in sorted(members.keys() - self._pairs.keys() - {self._node}):
-            self._pairs[peer] = Pair(self._node, peer, self)
+            self._pairs[peer] = PeerStreams(self._node, peer, self)
 
-    def _close(self, pair: Pair) -> None:
+    def _close(self, pair: PeerStreams) -> None:
         task = asyncio.get_running_loop().create_task(pair.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
@@ -136,11 +136,11 @@ class Lanes:
         found = [third for third, pair in self._pairs.items() if not pair.problem and peer in pair.dialled_by]
         return sorted(found, key=lambda third: zlib.crc32(f"{third} {first} {second}".encode()))
 
-    async def dial(self, peer: NodeName, lane: Lane) -> None:
+    async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
         """Open a lane."""
         await self._dialler.dial(peer, self.place(peer), LANE, lane)
 
-    async def detour(self, peer: NodeName, lane: Lane) -> None:
+    async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
         """Open a lane through a third member."""
         (await self.ways.through(lane.through, peer, LANE)).hand_over(lane)
 

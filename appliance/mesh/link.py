@@ -11,8 +11,8 @@ from aiohttp.abc import AbstractStreamWriter
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.payload import BytesPayload
 
-from appliance.mesh.lanes import Lanes
-from appliance.mesh.queue import Parcel, SendQueue
+from appliance.mesh.lanes import StreamManager
+from appliance.mesh.queue import OutboundMessage, SendQueue
 from appliance.mesh.rates import REFUSED_S
 from appliance.mesh.reasons import reason_of
 from appliance.words.ids import NodeName
@@ -41,7 +41,7 @@ class _Body(BytesPayload):
     Each piece is a view, so that a broadcast to N peers holds one copy of the message.
     """
 
-    def __init__(self, message: Parcel) -> None:
+    def __init__(self, message: OutboundMessage) -> None:
         super().__init__(b"")
         self._parts = message.parts
         self._size = message.size
@@ -61,7 +61,7 @@ class _Body(BytesPayload):
 class _Connector(aiohttp.TCPConnector):
     """Dials the peer. If it takes no connection from here, it dials this node, or a third member passes bytes on."""
 
-    def __init__(self, peer: NodeName, lanes: Lanes, **options: Any) -> None:
+    def __init__(self, peer: NodeName, lanes: StreamManager, **options: Any) -> None:
         super().__init__(**options)
         self._peer = peer
         self._lanes = lanes
@@ -78,7 +78,7 @@ class _Connector(aiohttp.TCPConnector):
         return protocol
 
 
-class Link:
+class PeerClient:
     """Sends messages to one peer, in order, each once or (after a broken connection) twice, or not at all.
 
     The caller that opens a link closes it. A failure is logged when it begins and when it ends, not for each message.
@@ -89,7 +89,9 @@ class Link:
         failed: messages that could not be delivered so far.
     """
 
-    def __init__(self, peer: NodeName, member: Member, tls: ssl.SSLContext, queue_bytes: int, lanes: Lanes) -> None:
+    def __init__(
+        self, peer: NodeName, member: Member, tls: ssl.SSLContext, queue_bytes: int, lanes: StreamManager
+    ) -> None:
         self.member = member
         self.problem = ""
         self.failed = 0
@@ -108,7 +110,7 @@ class Link:
         """Messages that gave way to newer ones because the peer was too slow."""
         return self._queue.dropped
 
-    def put(self, message: Parcel) -> None:
+    def put(self, message: OutboundMessage) -> None:
         """Queue a message."""
         self._queue.put(message)
 
@@ -145,7 +147,7 @@ class Link:
             # No variable here holds the message: as large as a model, it would stay in memory until the next one.
             await self._send(session, await self._queue.get())
 
-    async def _send(self, session: aiohttp.ClientSession, message: Parcel) -> None:
+    async def _send(self, session: aiohttp.ClientSession, message: OutboundMessage) -> None:
         problem = await self._deliver(session, message)
         self.failed += bool(problem)
         if bool(problem) != bool(self.problem):
@@ -154,7 +156,7 @@ class Link:
         if problem and message.undelivered is not None:
             message.undelivered()
 
-    async def _deliver(self, session: aiohttp.ClientSession, message: Parcel) -> str:
+    async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> str:
         """Send one message; return why it could not be, or an empty string."""
         try:
             try:
@@ -180,7 +182,7 @@ class Link:
     def _explain(self, error: BaseException) -> str:
         return reason_of(error, self._peer, self.member.host)
 
-    async def _post(self, session: aiohttp.ClientSession, message: Parcel, tls: ssl.SSLContext) -> str:
+    async def _post(self, session: aiohttp.ClientSession, message: OutboundMessage, tls: ssl.SSLContext) -> str:
         limits = aiohttp.ClientTimeout(total=time_allowed_s(message.size), sock_connect=_CONNECT_S)
         async with session.post(
             self._url,

@@ -8,10 +8,10 @@ from typing import Self
 from appliance.mesh.body import Spool
 from appliance.mesh.dialling import TlsDialler
 from appliance.mesh.label import label_of
-from appliance.mesh.lanes import Lanes
-from appliance.mesh.link import Link
+from appliance.mesh.lanes import StreamManager
+from appliance.mesh.link import PeerClient
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.queue import Parcel
+from appliance.mesh.queue import OutboundMessage
 from appliance.mesh.server import OnMessage, Server, Wants
 from appliance.words.clock import Clock, system_clock
 from appliance.words.errors import RemoteError
@@ -64,11 +64,11 @@ class HttpMesh:
         self._on_message = on_message
         self._server = Server(members, max_message_bytes, on_message, clock, wants=wants, spool=spool)
         self._dialler = TlsDialler(identity)
-        self.lanes = Lanes(node, cluster, self._dialler, self._server.complaints, self._server.serve)
+        self.lanes = StreamManager(node, cluster, self._dialler, self._server.complaints, self._server.serve)
         self._tls = identity.client_context()
         self._tls_to_revoked = identity.client_context(takes_revoked=True)
         self._max_message_bytes = max_message_bytes
-        self._links: dict[NodeName, Link] = {}
+        self._links: dict[NodeName, PeerClient] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._begins_with = members
         self.level = 1
@@ -101,7 +101,7 @@ class HttpMesh:
             if link.member != members.get(peer):  # it left, or came back elsewhere
                 self._close(self._links.pop(peer))
         for peer in sorted(members.keys() - self._links.keys() - {self._node}):
-            link = self._links[peer] = Link(peer, members[peer], self._tls, self._max_message_bytes, self.lanes)
+            link = self._links[peer] = PeerClient(peer, members[peer], self._tls, self._max_message_bytes, self.lanes)
             link.open()
 
     def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
@@ -125,7 +125,7 @@ class HttpMesh:
         """The serial numbers of the certificates with which the peers called last."""
         return self._server.serials
 
-    def _close(self, link: Link) -> None:
+    def _close(self, link: PeerClient) -> None:
         task = asyncio.get_running_loop().create_task(link.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
@@ -153,10 +153,10 @@ class HttpMesh:
             if to is None or peer in to:
                 link.put(parcel)
 
-    def _parcel(self, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> Parcel:
+    def _parcel(self, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> OutboundMessage:
         """Pack a message. Revoked nodes get the revocation list, and nothing else: so they learn why nobody answers."""
         tls = self._tls_to_revoked if isinstance(message, Revocations) else None
-        return Parcel(label_of(message).headers, encode_parts(fitted(message, self.level)), undelivered, tls)
+        return OutboundMessage(label_of(message).headers, encode_parts(fitted(message, self.level)), undelivered, tls)
 
     @property
     def ways(self) -> dict[NodeName, str]:

@@ -10,9 +10,9 @@ from typing import Protocol
 import msgspec
 
 from appliance.mesh.frames import FrameKind, Hello, read_hello, read_names
-from appliance.mesh.lane import GREETED_WITHIN_S, Lane
-from appliance.mesh.rates import REFUSED_S, Allowance, Limits
-from appliance.mesh.twins import WITHIN_S, Twins
+from appliance.mesh.lane import GREETED_WITHIN_S, ConsensusStream
+from appliance.mesh.rates import REFUSED_S, Limits, PeerQuota
+from appliance.mesh.twins import WITHIN_S, DuplicateNodeDetector
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName
 from appliance.words.protocol import PROTOCOL
@@ -52,10 +52,10 @@ class Owner(Protocol):
     def relays_to(self, peer: NodeName) -> list[NodeName]:
         """Return the members that can pass bytes on to a peer, in an order that differs by pair."""
 
-    async def dial(self, peer: NodeName, lane: Lane) -> None:
+    async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
         """Open a lane. Raises OSError."""
 
-    async def detour(self, peer: NodeName, lane: Lane) -> None:
+    async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
         """Open a lane through a third member. Raises OSError."""
 
     def explain(self, peer: NodeName, error: BaseException) -> str:
@@ -77,7 +77,7 @@ class Owner(Protocol):
         """A peer broke the protocol."""
 
 
-class Pair:
+class PeerStreams:
     """This node's side of a pair.
 
     Attributes:
@@ -94,14 +94,14 @@ class Pair:
         self._owner = owner
         self._own = int(me > peer)
         self._loop = asyncio.get_running_loop()
-        self._lanes: dict[int, Lane] = {}
-        self._ungreeted: list[Lane] = []
+        self._lanes: dict[int, ConsensusStream] = {}
+        self._ungreeted: list[ConsensusStream] = []
         self._vacant_since = dict.fromkeys((0, 1), self._loop.time())
         self._again_at = self._dial_at = -math.inf
         self._pause_s = AGAIN_AFTER_S[0]
-        self._allowance = Allowance(LIMITS, self._now())
+        self._allowance = PeerQuota(LIMITS, self._now())
         self._proven_since = -math.inf
-        self._twins = Twins()
+        self._twins = DuplicateNodeDetector()
         self._called_twin_at = -math.inf
         self._news = asyncio.Event()
         self._task = self._loop.create_task(self._keep(), name=f"lanes to {peer}")
@@ -112,7 +112,7 @@ class Pair:
     # --- what can be asked -------------------------------------------------------------------------------------------
 
     @property
-    def lanes(self) -> list[Lane]:
+    def lanes(self) -> list[ConsensusStream]:
         """The lanes that there are; a direct one first."""
         return sorted(self._lanes.values(), key=lambda lane: bool(lane.through))
 
@@ -158,13 +158,13 @@ class Pair:
 
     # --- lanes come and go -------------------------------------------------------------------------------------------
 
-    def accept(self, through: NodeName = "") -> Lane | None:
+    def accept(self, through: NodeName = "") -> ConsensusStream | None:
         """Return this side of a lane that the peer opens; None if it is refused for a while."""
         if self._allowance.refused_s(self._now()):
             return None
         if len(self._ungreeted) == _UNGREETED:
             self._ungreeted[0].end()
-        lane = Lane(self, through=through)
+        lane = ConsensusStream(self, through=through)
         self._ungreeted.append(lane)
         return lane
 
@@ -186,7 +186,7 @@ class Pair:
             await self._task
         self.cut()
 
-    def lost(self, lane: Lane, reason: BaseException | None) -> None:
+    def lost(self, lane: ConsensusStream, reason: BaseException | None) -> None:
         """A lane has ended (``LaneKeeper``)."""
         if lane in self._ungreeted:
             self._ungreeted.remove(lane)
@@ -203,7 +203,7 @@ class Pair:
 
     # --- frames ------------------------------------------------------------------------------------------------------
 
-    def heard(self, lane: Lane, kind: int, content: bytes) -> None:
+    def heard(self, lane: ConsensusStream, kind: int, content: bytes) -> None:
         """A frame came (``LaneKeeper``)."""
         if not lane.greeting.done():
             if kind != FrameKind.HELLO:
@@ -234,7 +234,7 @@ class Pair:
         """Return what an ``ALIVE`` says (``LaneKeeper``)."""
         return msgspec.msgpack.encode(sorted(self._owner.dialled_by()))
 
-    def _greeted(self, lane: Lane, hello: Hello) -> None:
+    def _greeted(self, lane: ConsensusStream, hello: Hello) -> None:
         if lane.opened_here:
             if hello.slot != lane.slot:
                 raise RemoteError("answers for another connection than the one that it was asked for")
@@ -292,7 +292,7 @@ class Pair:
 
     async def _open(self, slot: int) -> None:
         if not self.problem or self._loop.time() >= self._dial_at:
-            self.problem = await self._try(Lane(self, slot=slot), self._owner.dial)
+            self.problem = await self._try(ConsensusStream(self, slot=slot), self._owner.dial)
             # Without any lane, the next attempt comes after the usual pause.
             self._dial_at = self._loop.time() + (CLOSED_FOR_S if self._lanes else 0.0)
         if not self.problem or slot != self._own or self.is_direct:
@@ -302,10 +302,10 @@ class Pair:
         for third in (thirds[slot:] + thirds[:slot])[:_THIRDS]:
             if lane is not None and lane.through == third:
                 return
-            if not await self._try(Lane(self, slot=slot, through=third), self._owner.detour):
+            if not await self._try(ConsensusStream(self, slot=slot, through=third), self._owner.detour):
                 return
 
-    async def _try(self, lane: Lane, opens: Callable[[NodeName, Lane], Awaitable[None]]) -> str:
+    async def _try(self, lane: ConsensusStream, opens: Callable[[NodeName, ConsensusStream], Awaitable[None]]) -> str:
         """Open a lane; return why the peer was not reached, or an empty string."""
         error: BaseException | None
         try:

@@ -10,7 +10,7 @@ from appliance.words.parts import Parts
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class OutboundMessage:
     """An encoded message, in parts.
 
     Attributes:
@@ -44,12 +44,12 @@ class SendQueue:
         self.dropped = 0
         self._bound = bound_bytes
         self._size = 0
-        self._messages: deque[Parcel] = deque()
+        self._messages: deque[OutboundMessage] = deque()
         self._filled = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def put(self, message: Parcel) -> None:
+    def put(self, message: OutboundMessage) -> None:
         """Append a message."""
         if message.size > self._bound:
             self.dropped += 1
@@ -62,7 +62,7 @@ class SendQueue:
         self._filled.set()
         self._idle.clear()
 
-    async def get(self) -> Parcel:
+    async def get(self) -> OutboundMessage:
         """Take the oldest message; waits for one. Asking for the next says that the last one is dealt with."""
         if not self._messages:
             self._filled.clear()

@@ -76,7 +76,7 @@ def limits_of(members: int, max_message_bytes: int) -> Limits:
     )
 
 
-class Allowance:
+class PeerQuota:
     """What one peer may still send. Over its rate, a peer waits; if it still goes on, it is refused for a while."""
 
     def __init__(self, limits: Limits, now: Monotonic) -> None:
@@ -115,7 +115,7 @@ class Allowance:
         return all(bucket.level(now) >= bucket.capacity / 2 for bucket in (self._messages, self._bytes))
 
 
-class Turnstile:
+class KeyedRateLimiter:
     """Lets each source through at a steady rate. Memory is bounded: the longest-unseen source is forgotten first."""
 
     def __init__(self, per_second: float, at_once: float) -> None:

@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 Guest = TypeVar("Guest", bound=Hashable)
 
 
-class Room(Generic[Guest]):
+class EvictingSet(Generic[Guest]):
     """Guests with a size, each of a group; their sizes are bounded for each group, and over all.
 
     An honest guest is done soon, and an attacker's stays for ever. So a full room shows out its oldest guest; if the

@@ -3,7 +3,7 @@
 from appliance.words.ids import NodeName
 
 
-class Seen:
+class DedupCache:
     """Remembers the newest ids that each peer delivered, ``capacity`` over all peers.
 
     When the memory is full, the peer with the most ids loses its oldest one. So a peer that floods it soon has the

@@ -12,16 +12,16 @@ from collections.abc import Callable, Collection
 from aiohttp import web
 
 from appliance.mesh.body import Body, Spool
-from appliance.mesh.complaints import STRANGERS, THIS_NODE, Complaints
+from appliance.mesh.complaints import STRANGERS, THIS_NODE, PeerFaultLog
 from appliance.mesh.connection import Connection
-from appliance.mesh.door import Door
-from appliance.mesh.held import HeldConnection
-from appliance.mesh.label import LONG_TYPES, SHORT_MESSAGE_BYTES, Label, label_of, read_label
-from appliance.mesh.lanes import Lanes
+from appliance.mesh.door import TlsAcceptor
+from appliance.mesh.held import BufferedConnection
+from appliance.mesh.label import LONG_TYPES, SHORT_MESSAGE_BYTES, MessageHeaders, label_of, read_label
+from appliance.mesh.lanes import StreamManager
 from appliance.mesh.link import MESSAGES_PATH, time_allowed_s
 from appliance.mesh.pki.identity import LANE
-from appliance.mesh.rates import REFUSED_S, Allowance, limits_of
-from appliance.mesh.room import Room
+from appliance.mesh.rates import REFUSED_S, PeerQuota, limits_of
+from appliance.mesh.room import EvictingSet
 from appliance.words.clock import Clock
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Monotonic, NodeName
@@ -34,7 +34,7 @@ _STOP_S = 1.0
 _LINGER_S = 1.0
 
 OnMessage = Callable[[NodeName, MeshMessage], None]
-Wants = Callable[[NodeName, Label], str | None]
+Wants = Callable[[NodeName, MessageHeaders], str | None]
 """Takes each message's label. Returns None to take the message, else why it is of no use, for the log at level debug.
 The body is then read and thrown away, and the sender gets the same answer as if it had been taken: an early answer
 would cost the connection, and would show on the network whom an envelope is for. It may raise RemoteError, which
@@ -54,7 +54,7 @@ class _Refusal(Exception):  # noqa: N818 - an answer, not an error
 class Server:
     """Takes messages from members, on TLS connections that prove the sender's name.
 
-    What a caller can cost is bounded: connections that have proven nothing (``Door``), connections and bytes on their
+    What a caller can cost is bounded: connections that have proven nothing (``TlsAcceptor``), connections and bytes on their
     way for each member, and the rates of each member (``rates``).
 
     Args:
@@ -86,20 +86,20 @@ class Server:
         self._wants = wants
         self._spool = spool
         self._clock = clock
-        self.complaints = self._complaints = Complaints(clock)
-        self._connections: Room[Connection] = Room(per_group=_CONNECTIONS_PER_MEMBER)
-        self._bodies: Room[Connection] = Room(per_group=max_message_bytes)
-        self._allowances: dict[str, Allowance] = {}
+        self.complaints = self._complaints = PeerFaultLog(clock)
+        self._connections: EvictingSet[Connection] = EvictingSet(per_group=_CONNECTIONS_PER_MEMBER)
+        self._bodies: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
+        self._allowances: dict[str, PeerQuota] = {}
         self._http: web.Server | None = None
-        self._door: Door | None = None
-        self._lanes: Lanes | None = None
+        self._door: TlsAcceptor | None = None
+        self._lanes: StreamManager | None = None
         self.held_back: Counter[NodeName] = Counter()
         self.serials: dict[NodeName, int] = {}
 
     # --- its life ----------------------------------------------------------------------------------------------------
 
     async def start(
-        self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, lanes: Lanes | None = None
+        self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, lanes: StreamManager | None = None
     ) -> None:
         """Listen. ``lanes`` take the connections that are not HTTP.
 
@@ -113,7 +113,7 @@ class Server:
         def make(channel: socket.socket, source: str) -> Connection:
             return Connection(http, channel, source, self)
 
-        self._door = Door(tls, len(self._members), make, self._complaints, self._clock)
+        self._door = TlsAcceptor(tls, len(self._members), make, self._complaints, self._clock)
         try:
             await self._door.open(host, port)
         except OSError as error:
@@ -177,7 +177,7 @@ class Server:
             self._complaints.say(STRANGERS, "is not a member of this cluster", connection.source)
             transport.abort()
 
-    def serve(self, held: HeldConnection, through: NodeName) -> None:
+    def serve(self, held: BufferedConnection, through: NodeName) -> None:
         """Answer on a connection that this node has opened itself, or that a third member passes on."""
         if self._http is not None:
             held.hand_over(Connection(self._http, None, through or "dialled from here", self, through))
@@ -306,11 +306,11 @@ class Server:
                 now = self._clock()
                 await asyncio.sleep(self._allowance(peer, now).spend(len(part), now, messages=0))
 
-    def _allowance(self, peer: str, now: Monotonic) -> Allowance:
+    def _allowance(self, peer: str, now: Monotonic) -> PeerQuota:
         allowance = self._allowances.get(peer)
         if allowance is None:
             limits = limits_of(len(self._members), self._max_message_bytes)
-            allowance = self._allowances[peer] = Allowance(limits, now)
+            allowance = self._allowances[peer] = PeerQuota(limits, now)
         return allowance
 
 

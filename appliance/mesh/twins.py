@@ -14,7 +14,7 @@ RETURNS = 3
 _REMEMBERED = 8
 
 
-class Twins:
+class DuplicateNodeDetector:
     """Whether one member runs twice."""
 
     def __init__(self) -> None:

@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from appliance.mesh.complaints import Complaints
+from appliance.mesh.complaints import PeerFaultLog
 from appliance.mesh.dialling import Dialler
-from appliance.mesh.held import HeldConnection
+from appliance.mesh.held import BufferedConnection
 from appliance.mesh.pki.identity import PASS, POST
 from appliance.words.errors import RemoteError
 from appliance.words.ids import NodeName
@@ -34,12 +34,12 @@ _THROUGH = b"through"
 _UNHEARD_MS = 30_000
 _TCP_USER_TIMEOUT = 18
 
-Serve = Callable[[HeldConnection, NodeName], None]
+Serve = Callable[[BufferedConnection, NodeName], None]
 """Takes a connection on which a peer sends the requests, and the member that passes it on, or an empty string."""
 
 
-class Switchboard(Protocol):
-    """What the lanes do for ``Ways``."""
+class RelayHost(Protocol):
+    """What the lanes do for ``Relay``."""
 
     def place(self, peer: NodeName) -> Member:
         """Return where a member is reached. Raises ConnectionAbortedError if it has just left."""
@@ -78,19 +78,19 @@ class _Pipe(asyncio.Protocol):
         self._ended()
 
 
-class Ways:
+class Relay:
     """Its methods run on the event loop.
 
     Args:
         serve: see ``Serve``.
     """
 
-    def __init__(self, lanes: Switchboard, dialler: Dialler, complaints: Complaints, serve: Serve) -> None:
+    def __init__(self, lanes: RelayHost, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
         self._lanes = lanes
         self._dialler = dialler
         self._complaints = complaints
         self._serve = serve
-        self._wanted: dict[bytes, tuple[NodeName, asyncio.Future[HeldConnection]]] = {}
+        self._wanted: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
         self._passed_on: Counter[NodeName] = Counter()
         self._ends: set[asyncio.Transport] = set()
         self._answering: Counter[NodeName] = Counter()
@@ -106,7 +106,7 @@ class Ways:
 
     # --- who wants a connection --------------------------------------------------------------------------------------
 
-    async def open(self, peer: NodeName) -> HeldConnection:
+    async def open(self, peer: NodeName) -> BufferedConnection:
         """Return a connection on which this node asks and the peer answers. Raises OSError if there is no way."""
         with contextlib.suppress(ConnectionError):
             return await self._call(peer, secrets.token_bytes(TICKET_BYTES))
@@ -115,10 +115,10 @@ class Ways:
                 return await self.through(third, peer, POST)
         raise ConnectionRefusedError("no member passes anything on to it")
 
-    async def through(self, third: NodeName, peer: NodeName, kind: str) -> HeldConnection:
+    async def through(self, third: NodeName, peer: NodeName, kind: str) -> BufferedConnection:
         """Return a connection to a peer that a third member passes on. Raises OSError."""
         ticket = secrets.token_bytes(TICKET_BYTES)
-        outer, inner = await self._dial(third, ticket, peer), HeldConnection()
+        outer, inner = await self._dial(third, ticket, peer), BufferedConnection()
         try:
             inner.connection_made(await self._dialler.within(outer, inner, kind, peer))
         except BaseException:
@@ -126,9 +126,9 @@ class Ways:
             raise
         return inner
 
-    async def _call(self, peer: NodeName, ticket: bytes, about: bytes = b"") -> HeldConnection:
+    async def _call(self, peer: NodeName, ticket: bytes, about: bytes = b"") -> BufferedConnection:
         """Have a peer dial this node, and wait for it. Raises OSError."""
-        answer: asyncio.Future[HeldConnection] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
         self._wanted[ticket] = peer, answer
         try:
             self._lanes.call(peer, ticket + about)
@@ -138,7 +138,7 @@ class Ways:
             del self._wanted[ticket]
 
     async def _dial(self, to: NodeName, ticket: bytes, peer: NodeName = "") -> asyncio.Transport:
-        transport = await self._dialler.dial(to, self._lanes.place(to), PASS, HeldConnection())
+        transport = await self._dialler.dial(to, self._lanes.place(to), PASS, BufferedConnection())
         name = peer.encode()
         transport.write(ticket + bytes([len(name)]) + name)
         return transport
@@ -159,10 +159,10 @@ class Ways:
     async def _answer(self, ticket: bytes, caller: NodeName, *, is_passed_on: bool) -> None:
         transport = await self._dial(caller, ticket)
         held = transport.get_protocol()
-        assert isinstance(held, HeldConnection)  # noqa: S101 - see _dial
+        assert isinstance(held, BufferedConnection)  # noqa: S101 - see _dial
         try:
             if is_passed_on:
-                inner = HeldConnection()
+                inner = BufferedConnection()
                 inner.connection_made(await self._dialler.within(transport, inner, POST, None))
                 held = inner
             self._serve(held, caller if is_passed_on else "")
@@ -174,13 +174,13 @@ class Ways:
 
     def accept(self, peer: NodeName, transport: asyncio.Transport) -> None:
         """A member has dialled with a ticket."""
-        held = HeldConnection()
+        held = BufferedConnection()
         transport.set_protocol(held)
         held.connection_made(transport)
         task = self._begin(self._receive(peer, held))
         task.add_done_callback(lambda done: transport.abort() if done.cancelled() else None)
 
-    async def _receive(self, peer: NodeName, held: HeldConnection) -> None:
+    async def _receive(self, peer: NodeName, held: BufferedConnection) -> None:
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 ticket = await held.take(TICKET_BYTES)
@@ -198,7 +198,7 @@ class Ways:
             held.transport.abort()
             raise
 
-    async def _join(self, peer: NodeName, held: HeldConnection, ticket: bytes, wanted: NodeName) -> None:
+    async def _join(self, peer: NodeName, held: BufferedConnection, ticket: bytes, wanted: NodeName) -> None:
         """Join a member's connection with that of the one it wants. Raises OSError."""
         if self._passed_on.total() >= PASSED_ON or self._passed_on[peer] >= _EACH:
             self._complaints.say(peer, f"wants more passed on than the {_EACH} connections that it may have")

@@ -2,31 +2,31 @@
 
 from collections.abc import Mapping, Sequence
 
-from appliance.mesh.label import Label
-from appliance.node.conductor import Conductor
-from appliance.raft.contradictions import Contradiction
-from appliance.raft.durable import Roll
+from appliance.mesh.label import MessageHeaders
+from appliance.node.conductor import Dispatcher
+from appliance.raft.contradictions import Equivocation
+from appliance.raft.durable import VoterHistory
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Objection, Proposal
 from appliance.raft.ready import Role
-from appliance.raft.stretch import Stretch
+from appliance.raft.stretch import CertifiedEntries
 from appliance.words.ids import NodeName, Term
 from appliance.words.messages import MeshMessage
 from appliance.words.settings import Member
 
 
-class Callbacks:
+class DispatcherProxy:
     """What mesh and consensus call: they are made before the conductor, which needs both."""
 
     def __init__(self) -> None:
-        self.target: Conductor | None = None
+        self.target: Dispatcher | None = None
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:
         """Pass a message on; one that comes before the node is ready is lost, and will be sent again."""
         if self.target is not None:
             self.target.on_message(peer, message)
 
-    def wants(self, peer: NodeName, label: Label) -> str | None:
+    def wants(self, peer: NodeName, label: MessageHeaders) -> str | None:
         """Pass on the mesh's question about a message that begins."""
         return "this node is not ready" if self.target is None else self.target.wants(peer, label)
 
@@ -38,10 +38,10 @@ class Callbacks:
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
         self._conductor.on_committed(entries)
 
-    def on_shown(self, stretch: Stretch, roll: Roll) -> None:
+    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         self._conductor.on_shown(stretch, roll)
 
-    def on_contradiction(self, found: Contradiction) -> None:
+    def on_contradiction(self, found: Equivocation) -> None:
         self._conductor.on_contradiction(found)
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:
@@ -63,6 +63,6 @@ class Callbacks:
         self._conductor.fetch_snapshot(nodes)
 
     @property
-    def _conductor(self) -> Conductor:
+    def _conductor(self) -> Dispatcher:
         assert self.target is not None  # noqa: S101 - see above
         return self.target

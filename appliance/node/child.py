@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Sequence
 
-from appliance.rounds.retry import Retry
+from appliance.rounds.retry import Backoff
 from appliance.words.clock import system_clock
 
 STABLE_S = 60.0
@@ -34,7 +34,7 @@ async def kept_running(command: Sequence[str]) -> AsyncIterator[None]:
 
 
 async def _run(command: Sequence[str]) -> None:
-    retry = Retry(first_s=1.0, most_s=60.0)
+    retry = Backoff(first_s=1.0, most_s=60.0)
     while True:
         began = system_clock()
         why = await _live_once(command)

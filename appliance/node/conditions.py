@@ -16,7 +16,7 @@ from appliance.operator.durations import SECONDS_A_DAY
 from appliance.operator.views import DiskView, MembersView, NodeView
 from appliance.site.client import INSTALLED
 from appliance.words.ids import Monotonic, NodeName
-from appliance.words.messages import Condition
+from appliance.words.messages import NodeReport
 from appliance.words.settings import Member
 
 REPORT_EVERY_S = 60.0
@@ -32,9 +32,9 @@ def is_service(state: Path) -> bool:
 
 def condition_of(
     cluster: str, state: Path, *, now: datetime, certificate_ends: datetime, disk: DiskView | None, missing: str | None
-) -> Condition:
+) -> NodeReport:
     """Return this node's condition; ``missing``: why its trainer can't train."""
-    return Condition(
+    return NodeReport(
         cluster,
         __version__,
         at=max(0.0, now.timestamp()),
@@ -50,11 +50,11 @@ def condition_of(
 class _Heard:
     """``ahead_s``: how far the peer's clock is ahead, by this message and the one before."""
 
-    condition: Condition
+    condition: NodeReport
     ahead_s: tuple[float, ...]
 
 
-class Conditions:
+class PeerReports:
     """The newest condition of each peer, and when this node's own is due."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Conditions:
         self._next = Monotonic(float("-inf"))
         self._lacked: str | None = None
 
-    def take(self, peer: NodeName, condition: Condition, now: datetime) -> None:
+    def take(self, peer: NodeName, condition: NodeReport, now: datetime) -> None:
         """A peer tells how it is."""
         before = self._heard.get(peer)
         if before is None or before.condition.version != condition.version:
@@ -72,12 +72,12 @@ class Conditions:
         self._heard[peer] = _Heard(condition, (*(before.ahead_s[-1:] if before else ()), ahead))
 
     @property
-    def newest(self) -> Mapping[NodeName, Condition]:
+    def newest(self) -> Mapping[NodeName, NodeReport]:
         """What each peer has told last, be it up or down."""
         return {peer: heard.condition for peer, heard in self._heard.items()}
 
     def audience(
-        self, mine: Condition, peers: Collection[NodeName], came: Collection[NodeName], now: Monotonic
+        self, mine: NodeReport, peers: Collection[NodeName], came: Collection[NodeName], now: Monotonic
     ) -> Collection[NodeName]:
         """Return the peers to tell now: all, from time to time and when the trainer comes or goes.
 
@@ -90,7 +90,7 @@ class Conditions:
         self._next, self._lacked = Monotonic(now + REPORT_EVERY_S), mine.lacks
         return peers
 
-    def views(self, me: NodeName, mine: Condition, places: MembersView) -> dict[NodeName, NodeView]:
+    def views(self, me: NodeName, mine: NodeReport, places: MembersView) -> dict[NodeName, NodeView]:
         """Return each node with what is known of its machine."""
         members: Mapping[NodeName, Member] = {**places.voters, **places.learners}
         found = {node: NodeView(address=_address(member)) for node, member in members.items()}
@@ -101,7 +101,7 @@ class Conditions:
         return dict(sorted(found.items()))
 
 
-def _view(view: NodeView, said: Condition, ahead_s: float, now: float) -> NodeView:
+def _view(view: NodeView, said: NodeReport, ahead_s: float, now: float) -> NodeView:
     return replace(
         view,
         cluster=said.cluster,

@@ -7,62 +7,79 @@ from typing import assert_never
 
 from appliance.exchange.aggregator import ForAnExchange
 from appliance.exchange.envelopes.format import parse_header
-from appliance.exchange.sealed.actions import AskToken, CountUpdate, Deliver, SendReceipt, SignToken, StartCollecting
-from appliance.mesh.label import Label
-from appliance.node.conditions import Conditions
+from appliance.exchange.sealed.actions import (
+    CountUpdate,
+    Deliver,
+    RequestToken,
+    SendReceipt,
+    SignToken,
+    StartCollecting,
+)
+from appliance.mesh.label import MessageHeaders
+from appliance.node.conditions import PeerReports
 from appliance.node.core import NodeCore
 from appliance.node.elections import Elections
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.history import History
-from appliance.node.leading import Leading
+from appliance.node.leading import AggregatorHandler
 from appliance.node.members import belongs
 from appliance.node.neighbours import check_twins
 from appliance.node.news import say_committed
 from appliance.node.outlets import ignore
-from appliance.node.participating import Participating
-from appliance.node.protocols import Protocols
-from appliance.node.requests import Requests
-from appliance.node.sealed.leading import SealedLeading
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.sealed.participating import SealedParticipating
-from appliance.node.shells import Shells
-from appliance.node.signing import Signing
-from appliance.node.succession import Succession
-from appliance.node.sums.leading import SumsLeading
-from appliance.node.sums.participating import SumsParticipating
-from appliance.node.upgrade import Upgrade
-from appliance.raft.contradictions import Contradiction
-from appliance.raft.durable import Roll
+from appliance.node.participating import ParticipantHandler
+from appliance.node.protocols import PeerVersions
+from appliance.node.requests import RequestHandler
+from appliance.node.sealed.leading import SealedAggregatorHandler
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.sealed.participating import SealedParticipantHandler
+from appliance.node.shells import Services
+from appliance.node.signing import ValidationHandler
+from appliance.node.succession import LeaderChangeLogger
+from appliance.node.sums.leading import SecAggAggregatorHandler
+from appliance.node.sums.participating import SecAggParticipantHandler
+from appliance.node.upgrade import ProtocolUpgradeHandler
+from appliance.raft.contradictions import Equivocation
+from appliance.raft.durable import VoterHistory
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
-from appliance.raft.stretch import Stretch
+from appliance.raft.stretch import CertifiedEntries
 from appliance.rounds import actions as do
-from appliance.rounds.training import TrainerStanding
+from appliance.rounds.training import TrainerStatus
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.fields import wire_tag
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
-from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
+from appliance.words.locked_sums import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 from appliance.words.messages import (
-    Answered,
-    Asked,
-    Condition,
+    DirectModelRequest,
+    EnvelopeMessage,
     ExchangeMessage,
-    Finished,
-    HandedOn,
+    ForwardedReply,
+    ForwardedRequest,
     LeaderStatement,
-    Leaving,
     MeshMessage,
-    ModelWanted,
+    ModelStoredAck,
+    NodeReport,
     Participation,
-    ResignWanted,
+    RelayedEnvelope,
+    ResignRequest,
     Revocations,
-    Sealed,
-    Signed,
+    ShutdownNotice,
+    SignedStatement,
     SnapshotReply,
-    SnapshotWanted,
-    Stored,
-    TokenSigned,
-    TokenWanted,
+    SnapshotRequest,
+    TokenReply,
+    TokenRequest,
+    UpdateReady,
     UpgradeSigned,
     UpgradeWanted,
 )
@@ -77,16 +94,16 @@ RESIGN_EVERY_S = 300.0
 log = logging.getLogger(__name__)
 
 
-class Conductor:
+class Dispatcher:
     """One node at work. Its methods run on the event loop; slow work goes to the two threads, small work to others."""
 
     def __init__(
         self,
         core: NodeCore,
-        shells: Shells,
-        errands: Errands,
+        shells: Services,
+        errands: Executor,
         elections: Elections,
-        outbound: Outbound,
+        outbound: EnvelopeSender,
         *,
         cluster: Cluster,
     ) -> None:
@@ -96,20 +113,20 @@ class Conductor:
         self._elections = elections
         self._outbound = outbound
         self._resigned_for = Throttle(RESIGN_EVERY_S)
-        self._succession = Succession(core.period_s)
-        self._leading = Leading(
+        self._succession = LeaderChangeLogger(core.period_s)
+        self._leading = AggregatorHandler(
             core, shells, errands, outbound, carry_out=self._do, hear=self._on_statement, pass_on=self._on_opened
         )
-        self._participating = Participating(core, shells, errands, outbound, carry_out=self._do)
-        self._sealed_leading = SealedLeading(core, shells, errands, outbound, carry_out=self._do)
-        self._sealed_participating = SealedParticipating(core, shells, errands, outbound, carry_out=self._do)
-        self._sums = SumsParticipating(core, shells, errands, carry_out=self._do, opened_one=self._advance_sums)
-        self._adding = SumsLeading(core, shells, errands, self._sums, carry_out=self._do)
-        self.conditions = Conditions()
-        self.protocols = Protocols(core, shells.mesh, self.conditions)
-        self.signing = Signing(core, shells, errands, cluster, self._sums, fetch=self._fetch)
-        self.upgrade = Upgrade(core, shells, errands, cluster, self.signing.may_propose)
-        self.requests = Requests(
+        self._participating = ParticipantHandler(core, shells, errands, outbound, carry_out=self._do)
+        self._sealed_leading = SealedAggregatorHandler(core, shells, errands, outbound, carry_out=self._do)
+        self._sealed_participating = SealedParticipantHandler(core, shells, errands, outbound, carry_out=self._do)
+        self._sums = SecAggParticipantHandler(core, shells, errands, carry_out=self._do, opened_one=self._advance_sums)
+        self._adding = SecAggAggregatorHandler(core, shells, errands, self._sums, carry_out=self._do)
+        self.conditions = PeerReports()
+        self.protocols = PeerVersions(core, shells.mesh, self.conditions)
+        self.signing = ValidationHandler(core, shells, errands, cluster, self._sums, fetch=self._fetch)
+        self.upgrade = ProtocolUpgradeHandler(core, shells, errands, cluster, self.signing.may_propose)
+        self.requests = RequestHandler(
             core,
             shells,
             errands,
@@ -120,7 +137,7 @@ class Conductor:
             upgrade=self.upgrade,
         )
         self.history = History()
-        self._standing = TrainerStanding()
+        self._standing = TrainerStatus()
         self._check_hours()  # before anything else can begin a training
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -152,12 +169,12 @@ class Conductor:
         self._do(actions)
         self._advance_sums()
 
-    def on_shown(self, stretch: Stretch, roll: Roll) -> None:
+    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         """Consensus: here is the evidence of what was committed. It is kept for auditors."""
         self._shells.evidence.add(stretch, roll)
         self._errands.aside(self._shells.evidence.write, ignore)
 
-    def on_contradiction(self, found: Contradiction) -> None:
+    def on_contradiction(self, found: Equivocation) -> None:
         """Consensus: members have signed two things that can't both be honest. These are kept, too."""
         self._shells.evidence.accuse(found.first, found.second)
         self._errands.aside(self._shells.evidence.write, ignore)
@@ -194,17 +211,17 @@ class Conductor:
         """Consensus: this node lacks entries that the leader no longer has."""
         log.info("asking %s for a snapshot of consensus: this node is far behind", ", ".join(nodes))
         for node in nodes:
-            self._shells.mesh.send(node, SnapshotWanted(self._core.term))
+            self._shells.mesh.send(node, SnapshotRequest(self._core.term))
 
-    def wants(self, _: NodeName, label: Label) -> str | None:
+    def wants(self, _: NodeName, label: MessageHeaders) -> str | None:
         """The mesh: return why a message with this label is of no use here; None if it may be.
 
         So envelopes for others, and statements of other terms, cost neither memory nor decryption.
         """
         if label.key_id is not None:
-            is_for_leader = label.type == wire_tag(HandedOn) and label.key_id == self._outbound.leader_key_id
+            is_for_leader = label.type == wire_tag(RelayedEnvelope) and label.key_id == self._outbound.leader_key_id
             return None if is_for_leader or self._opens(label.key_id) else "an envelope for another key"
-        if label.type == wire_tag(Masked) and not self._core.is_leading:
+        if label.type == wire_tag(MaskedUpdate) and not self._core.is_leading:
             return "a masked update for another leader"
         if label.term not in {None, self._core.term}:
             return f"a statement of term {label.term}"
@@ -219,30 +236,30 @@ class Conductor:
         Raises:
             RemoteError: it breaks the protocol; the mesh refuses it and logs that once.
         """
-        if not isinstance(message, Leaving):
+        if not isinstance(message, ShutdownNotice):
             self._core.aggregator.electorate.left_because.pop(peer, None)  # back so soon that nobody missed it
         match message:
-            case Signed():
+            case SignedStatement():
                 _, statement = self._shells.verifier.verify(message)
                 self._check_claim(peer, statement)
                 self._on_statement(statement, message.body)
-            case Sealed():
+            case EnvelopeMessage():
                 self._on_sealed(peer, message.envelope)
-            case HandedOn():
+            case RelayedEnvelope():
                 self._outbound.hand_on(message)
-            case Stored() | Participation() | Finished():
+            case ModelStoredAck() | Participation() | UpdateReady():
                 self._do(self._core.aggregator.told(peer, message, self._now()))
-            case ModelWanted():
+            case DirectModelRequest():
                 self._on_model_wanted(peer, message)
-            case SnapshotWanted() | SnapshotReply():
+            case SnapshotRequest() | SnapshotReply():
                 self._tell_consensus(peer, message)
-            case Asked() | Answered():
+            case ForwardedRequest() | ForwardedReply():
                 self.requests.take(peer, message)
             case UpgradeWanted() | UpgradeSigned():
                 self.upgrade.on_message(peer, message)
-            case Revocations() | Leaving() | Condition():
+            case Revocations() | ShutdownNotice() | NodeReport():
                 self._take_news(peer, message)
-            case ResignWanted():
+            case ResignRequest():
                 self._resign_for(peer, message.term)
             case _:
                 self._on_exchange(peer, message)
@@ -250,15 +267,15 @@ class Conductor:
     def _on_exchange(self, peer: NodeName, message: ExchangeMessage) -> None:
         """What a peer says belongs to one exchange alone."""
         match message:
-            case TokenWanted():
+            case TokenRequest():
                 self._sealed_leading.take(peer, message)
-            case TokenSigned():
+            case TokenReply():
                 self._sealed_participating.take(peer, message)
-            case Masked():
+            case MaskedUpdate():
                 self._adding.take(peer, message)
-            case SumHeld() | SumStuck():
+            case SharesStored() | SharesMissing():
                 self._adding.told(peer, message)
-            case SumKey() | SumShare() | Taken() | Locks():
+            case AdvertiseKeys() | SeedShare() | MaskedUpdateAck() | SelfMaskSeeds():
                 self._sums.take(peer, message)
             case _:
                 assert_never(message)
@@ -274,11 +291,11 @@ class Conductor:
             reason = f"it asked within the last {RESIGN_EVERY_S / 60:g} minutes; p2pfl-node resign works on this node"
             self._errands.refused(f"another request of {peer} to resign", reason)
 
-    def _take_news(self, peer: NodeName, message: Revocations | Leaving | Condition) -> None:
-        if isinstance(message, Condition):
+    def _take_news(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:
+        if isinstance(message, NodeReport):
             self.conditions.take(peer, message, self._shells.wall())
             return
-        if isinstance(message, Leaving):
+        if isinstance(message, ShutdownNotice):
             self._core.aggregator.electorate.left_because[peer] = message.reason
             log.info("%s ends: %s", peer, REASONS[message.reason], extra={"peer": peer})
             return
@@ -287,9 +304,9 @@ class Conductor:
         except StateError as error:
             self._errands.failed("state", error)
 
-    def _tell_consensus(self, peer: NodeName, message: SnapshotWanted | SnapshotReply) -> None:
+    def _tell_consensus(self, peer: NodeName, message: SnapshotRequest | SnapshotReply) -> None:
         match message:
-            case SnapshotWanted():
+            case SnapshotRequest():
                 content = self._shells.consensus.snapshot()
                 if content is not None:
                     self._shells.mesh.send(peer, SnapshotReply(self._core.term, content))
@@ -315,7 +332,7 @@ class Conductor:
 
     def _on_opened(self, peer: NodeName, content: ForAnExchange) -> None:
         """An envelope to this leader held a message for an exchange."""
-        if isinstance(content, Unlock):
+        if isinstance(content, UnmaskShares):
             self._adding.unlocked(peer, content)
         else:
             self._sealed_leading.opened(content)
@@ -371,7 +388,7 @@ class Conductor:
             raise RemoteError(f"statement: {statement.leader} claims to lead a term that {self._core.leader} leads")
 
     def _on_statement(self, statement: LeaderStatement, body: memoryview = NOTHING) -> None:
-        if isinstance(statement, Roster):
+        if isinstance(statement, Cohort):
             self._sums.heard(statement)
         self._participating.heard(statement, body)
         self._do(self._core.leader_said(statement, self._now(), with_body=bool(body)))
@@ -384,7 +401,7 @@ class Conductor:
         elif self._participating.awaits(key_id):
             self._participating.open_answer(peer, envelope, key_id)
 
-    def _on_model_wanted(self, peer: NodeName, wanted: ModelWanted) -> None:
+    def _on_model_wanted(self, peer: NodeName, wanted: DirectModelRequest) -> None:
         """Only the leader may ask in the open, or anybody while no leader has a key; and only for what is here."""
         has_key = self._core.participant.announcement is not None
         if (peer == self._core.leader or not has_key) and wanted.digest in self._core.stored:
@@ -395,23 +412,23 @@ class Conductor:
     # --- what the core asks for --------------------------------------------------------------------------------------
 
     def _fetch(self, digest: Digest) -> None:
-        self._do([do.Fetch(digest)])
+        self._do([do.FetchModel(digest)])
 
     def _do(self, actions: Iterable[do.Action]) -> None:
         for action in actions:
             self._carry_out(action)
 
     def _carry_out(self, action: do.Action) -> None:
-        if isinstance(action, do.Note):
+        if isinstance(action, do.LogMessage):
             log.log(logging.getLevelNamesMapping()[action.level.upper()], "%s", action.text)
             if action.at is not None:
                 self.history.add(action.at, action.text)
-        elif isinstance(action, do.Ask):
+        elif isinstance(action, do.SubmitRequest):
             self.requests.begin(action)
         elif isinstance(action, do.RemoveModels):
             self._shells.models.doom(action.digests)
             self._errands.aside(self._shells.models.sweep, ignore)
-        elif isinstance(action, do.ForExchange):
+        elif isinstance(action, do.ExchangeAction):
             self._exchange(action)
         elif isinstance(action, do.ParticipatingAction):
             self._participating.perform(action)
@@ -420,8 +437,8 @@ class Conductor:
         else:
             self._leading.perform(action)
 
-    def _exchange(self, action: do.ForExchange) -> None:
-        if isinstance(action, AskToken | Deliver):
+    def _exchange(self, action: do.ExchangeAction) -> None:
+        if isinstance(action, RequestToken | Deliver):
             self._sealed_participating.perform(action)
         elif isinstance(action, StartCollecting | SignToken | CountUpdate | SendReceipt):
             self._sealed_leading.perform(action)

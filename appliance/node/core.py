@@ -7,28 +7,28 @@ import msgspec
 
 from appliance import __version__
 from appliance.exchange.gathering import gathering_for, givings
-from appliance.exchange.sum.rosters import Here, problems_with
+from appliance.exchange.sum.rosters import LocalView, problems_with
 from appliance.raft.membership import membership_of
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
-from appliance.rounds.actions import Action, Fetch, Note, ObtainModel, RemoveModels, Tell
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.actions import Action, FetchModel, LogMessage, ObtainModel, RemoveModels, SendToLeader
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.best import Judged
-from appliance.rounds.collected import Phase, WayBack
+from appliance.rounds.best import EvaluatedModel
+from appliance.rounds.collected import AggregatorPhase, RollbackTarget
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant import Participant
 from appliance.rounds.studies import Studies, StudyState
-from appliance.rounds.training import TrainerStanding
-from appliance.rounds.transfer import Transfer
-from appliance.rounds.turns import Accepting, Ahead, StudyTurns, told
+from appliance.rounds.training import TrainerStatus
+from appliance.rounds.transfer import TransferTimeEstimate
+from appliance.rounds.turns import AutoApprover, ModelPrefetcher, StudyScheduler, told
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
-from appliance.words.locked_sums import Roster
-from appliance.words.messages import Announcement, LeaderStatement, Opening, Stored
-from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, ProtocolUpgrade
+from appliance.words.locked_sums import Cohort
+from appliance.words.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
+from appliance.words.models import GlobalModel, MaskedSum
+from appliance.words.requests import CommittedChange, ProtocolUpgrade
 from appliance.words.settings import Consensus, Models
 from appliance.words.sites import listed
 from appliance.words.studies import Study
@@ -78,10 +78,10 @@ class NodeCore:
         self.pinned: Counter[Digest] = Counter()
         """Models that stay here though nothing committed names them yet; and how many studies will begin with each."""
         self.studies = Studies()
-        self._turns = StudyTurns(members)
-        self._accepting = Accepting(node) if accepts_all else None
-        self.transfer = transfer = Transfer(model_bytes)
-        self._ahead = Ahead(transfer)
+        self._turns = StudyScheduler(members)
+        self._accepting = AutoApprover(node) if accepts_all else None
+        self.transfer = transfer = TransferTimeEstimate(model_bytes)
+        self._ahead = ModelPrefetcher(transfer)
         self.participant = Participant(kept, self._stored, now, transfer=transfer, givings=givings(transfer))
         self.aggregator = Aggregator(
             node,
@@ -130,7 +130,7 @@ class NodeCore:
     @property
     def is_leading(self) -> bool:
         """Tell whether this node is the aggregator: leader, and its term's first entry is committed."""
-        return self.aggregator.phase is not Phase.INACTIVE
+        return self.aggregator.phase is not AggregatorPhase.INACTIVE
 
     def needed_sites(self, study: StudyState) -> int:
         """Return how many sites a study needs in each round."""
@@ -219,26 +219,28 @@ class NodeCore:
         found = self._whole(entry)
         if isinstance(found, ProtocolUpgrade):
             self.studies.upgrade(found)
-            return [Note("info" if self.leader else "debug", f"the cluster uses protocol {self.studies.protocol}")]
-        if found is None or isinstance(found, Committed):
+            return [
+                LogMessage("info" if self.leader else "debug", f"the cluster uses protocol {self.studies.protocol}")
+            ]
+        if found is None or isinstance(found, CommittedChange):
             return [] if found is None else self._changed(found, now)
         model, is_ours = found, self.is_leading and entry.term == self.term
-        if not (self.studies.lock(model) if isinstance(model, LockedSum) else self.studies.add(model)):
+        if not (self.studies.lock(model) if isinstance(model, MaskedSum) else self.studies.add(model)):
             note = f"what the leader of term {model.term} proposed for round {model.round} does not follow: left out"
             # This leader works on that model's study, which was deleted meanwhile.
             if not is_ours or model.round < self.studies.next_round:
-                return [Note("info", note)]
+                return [LogMessage("info", note)]
             turned = self.aggregator.turn_to(self._agenda(now), now)
-            return [Note("info", note), *turned, self._remove_old_models()]
+            return [LogMessage("info", note), *turned, self._remove_old_models()]
         self.advanced_at = now
-        if isinstance(model, LockedSum):  # from now on, it alone may be opened
+        if isinstance(model, MaskedSum):  # from now on, it alone may be opened
             self._undecided.pop(model.digest, None)
             return list(self.aggregator.locked(self._agenda(now), now))
         # A leader proposes one model at a time: once one is committed, its others so far never will be.
         self._decided(entry.term + 1 if is_ours else entry.term, {model.digest})
         return [*self.aggregator.committed(model, self._agenda(now), now), *self.participant.committed(model, now)]
 
-    def _whole(self, entry: Entry) -> GlobalModel | LockedSum | Committed | ProtocolUpgrade | None:
+    def _whole(self, entry: Entry) -> GlobalModel | MaskedSum | CommittedChange | ProtocolUpgrade | None:
         try:
             return self.studies.read(entry.data)
         except RemoteError as error:
@@ -249,20 +251,20 @@ class NodeCore:
 
     def on_own_proposal_rejected(self, reason: str, now: Monotonic) -> list[Action]:
         """This leader's model or sum is invalid by now, for example because its study is being deleted."""
-        if self.aggregator.phase is not Phase.COMMITTING:
+        if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
         is_repeated, self._rejected_round = self._rejected_round == self.studies.next_round, self.studies.next_round
         text = f"the result of round {self.studies.next_round} is not proposed: {reason}"
-        note = Note("warning" if is_repeated else "info", text)
+        note = LogMessage("warning" if is_repeated else "info", text)
         return [note, *self.aggregator.turn_to(self._agenda(now), now), self._remove_old_models()]
 
-    def _changed(self, entry: Committed, now: Monotonic) -> list[Action]:
+    def _changed(self, entry: CommittedChange, now: Monotonic) -> list[Action]:
         """A study was started, approved, paused and so on; or that is refused, or was done before."""
         if not self.studies.apply(entry):
             return []
         self._admit()
         # Without a leader, the entry comes from this node's own log after a restart: no news.
-        return [Note("info" if self.leader else "debug", told(entry), entry.at), *self.participant.tick(now)]
+        return [LogMessage("info" if self.leader else "debug", told(entry), entry.at), *self.participant.tick(now)]
 
     def _admit(self) -> None:
         """Let this site take part in the study whose round is open, or keep it out."""
@@ -270,7 +272,7 @@ class NodeCore:
         if opening is not None:
             self.participant.exclude(self.studies.keeps_out(opening.study, self.node))
 
-    def _agenda(self, now: Monotonic) -> Agenda | None:
+    def _agenda(self, now: Monotonic) -> RoundPlan | None:
         """Return what this node works on next, if it leads."""
         return self._turns.agenda(self.studies, self.aggregator.agenda, now)
 
@@ -283,11 +285,11 @@ class NodeCore:
         if present is not None and (why := self.aggregator.stuck(now)):
             self._turns.put_off(present.study.name, now)
             text = f"the study {present.study.name} can't go on, so the next one takes its turn: {why}"
-            actions.append(Note("warning", text))
+            actions.append(LogMessage("warning", text))
         agenda = self._agenda(now)
         return [] if agenda == present else [*actions, *self.aggregator.turn_to(agenda, now)]
 
-    def trainer_changed(self, standing: TrainerStanding, now: Monotonic) -> list[Action]:
+    def trainer_changed(self, standing: TrainerStatus, now: Monotonic) -> list[Action]:
         """This site's trainer has come or gone, or trains something else than before."""
         return list(self.participant.trainer_changed(standing.missing, now))
 
@@ -312,17 +314,17 @@ class NodeCore:
         """A statement with a valid signature came. Only what the leader of the present term says is followed."""
         if (statement.leader, statement.term) != (self.leader, self.term):
             return []
-        if isinstance(statement, Announcement):
+        if isinstance(statement, LeaderKeyAnnouncement):
             return list(self.participant.announced(statement, now))
-        if isinstance(statement, Opening):
+        if isinstance(statement, RoundAnnouncement):
             return self._opened(statement, now)
-        if isinstance(statement, Roster):
+        if isinstance(statement, Cohort):
             return []  # the exchange looks at it
         if statement.leader == self.node:
             return []
         return self._promise(self.participant.proposed(statement, now, with_body=with_body))
 
-    def _opened(self, opening: Opening, now: Monotonic) -> list[Action]:
+    def _opened(self, opening: RoundAnnouncement, now: Monotonic) -> list[Action]:
         found = self.studies.by_name.get(opening.study)
         if found is None:
             return []  # consensus has yet to tell of this study; the leader says the round again each second
@@ -333,12 +335,12 @@ class NodeCore:
         self.participant.exclude(self.studies.keeps_out(opening.study, self.node))
         return list(self.participant.opened(opening, now))
 
-    def problem_with(self, roster: Roster) -> str | None:
+    def problem_with(self, roster: Cohort) -> str | None:
         """Return why a roster is not valid; None if it is; empty if it can't tell yet."""
         if roster.study not in self.studies.by_name or roster.round > self.studies.next_round:
             return ""
         voters, liars = frozenset(self._turns.members), self.aggregator.electorate.liars
-        here = Here(self.node, voters, self.studies, self.participant.kept, liars)
+        here = LocalView(self.node, voters, self.studies, self.participant.kept, liars)
         return next(problems_with(roster, here), None)
 
     def model_stored(self, digest: Digest, now: Monotonic) -> list[Action]:
@@ -358,7 +360,7 @@ class NodeCore:
         Else entries that this node has yet to hear of might make a rollback's model too old to keep.
         """
         for action in actions:
-            if isinstance(action, Tell) and isinstance(action.message, Stored):
+            if isinstance(action, SendToLeader) and isinstance(action.message, ModelStoredAck):
                 self._undecided[action.message.digest] = self.term
         return list(actions)
 
@@ -368,7 +370,7 @@ class NodeCore:
         self._undecided = {digest: term for digest, term in self._undecided.items() if digest not in digests}
         self.aggregator.models_dropped(digests)
 
-    def _way_back(self, head: Judged) -> WayBack | None:
+    def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
         """Return the best model if the head, which was judged just now, is too much worse."""
         agenda = self.aggregator.agenda
         found = None if agenda is None else self.studies.by_name.get(agenda.study.name)
@@ -376,9 +378,9 @@ class NodeCore:
         if found is None or best is None or best[0].digest not in self._stored:
             return None
         why = found.lineage.race.fallen(head, found.study.aggregation.most_drop)
-        return WayBack(best[0], why) if why else None
+        return RollbackTarget(best[0], why) if why else None
 
-    def _way_on(self, able: Collection[NodeName]) -> WayBack | None:
+    def _way_on(self, able: Collection[NodeName]) -> RollbackTarget | None:
         """Return the newest model on which these sites may train alone, if they may not on the study's newest one.
 
         Two sums on one model, with and without a site, would tell what this site counts.
@@ -392,7 +394,7 @@ class NodeCore:
             is_here = model.digest in self._stored and model.digest != agenda.base
             if is_here and set(able).issuperset(found.summed.get(model.digest, ())):
                 why = f"on version {agenda.head.version}, nobody can train again without {listed(missing)}"
-                return WayBack(model, why[:300])
+                return RollbackTarget(model, why[:300])
         return None
 
     def roll_back(self, version: Version, now: Monotonic, request: RequestId | None = None) -> list[Action]:
@@ -453,4 +455,4 @@ class NodeCore:
         if coming is None:
             return []
         digest = coming.first.digest
-        return [ObtainModel(digest, coming.by) if self.is_leading else Fetch(digest)]
+        return [ObtainModel(digest, coming.by) if self.is_leading else FetchModel(digest)]

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.trust import Trust
-from appliance.node.errands import Errands
+from appliance.mesh.pki.trust import TrustStore
+from appliance.node.errands import Executor
 from appliance.words.errors import OperatorError, StateError
 from appliance.words.ids import Monotonic
 from appliance.words.messages import Revocations
@@ -41,7 +41,7 @@ class Credentials:
         files: Identity,
         identity: NodeIdentity,
         store: Path,
-        errands: Errands,
+        errands: Executor,
         *,
         changed: Callable[[], None],
     ) -> None:
@@ -86,11 +86,11 @@ class Credentials:
         self._changed()
         return True
 
-    def _with_known_lists(self, trust: Trust) -> Trust:
+    def _with_known_lists(self, trust: TrustStore) -> TrustStore:
         if not self._store.exists():
             return trust
         try:
-            return trust.merged(Trust.read(self._store))
+            return trust.merged(TrustStore.read(self._store))
         except OperatorError:
             raise OperatorError(f"{self._store}: is damaged; remove it, the peers send its lists again") from None
 
@@ -98,7 +98,7 @@ class Credentials:
         """Return what the peers must know: the lists that revoke something."""
         return [Revocations(each.der) for each in self.trust.lists if each.serials]
 
-    def _use(self, identity: NodeIdentity, trust: Trust) -> None:
+    def _use(self, identity: NodeIdentity, trust: TrustStore) -> None:
         """Put both in force, or neither: a list that can't be stored is not known, and is taken when it comes again."""
         identity.rely_on(trust, self._store)
         self.identity, self.trust = identity, trust

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from appliance.words.ids import NodeName, Term
 
-KEPT = 1000
+MAX_ELECTIONS = 1000
 
 
 class Election(Struct, frozen=True, rename={"before": "from", "after": "to"}):
@@ -32,7 +32,7 @@ class Elections:
         self._node = node
         self._role = "follower"
         self._leader: NodeName | None = None
-        self._changes: deque[Election] = deque(maxlen=KEPT)
+        self._changes: deque[Election] = deque(maxlen=MAX_ELECTIONS)
 
     def observe(self, role: str, term: Term, leader: NodeName | None, at: float) -> None:
         """Note this node's role and whom it follows, as of wall time ``at``."""

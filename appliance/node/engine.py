@@ -10,7 +10,7 @@ from appliance.words.ids import NodeName, Term
 from appliance.words.settings import Member
 
 
-class ConsensusStanding(Protocol):
+class ConsensusView(Protocol):
     """How consensus stands on this node: its term, who its members are, and how often each has led."""
 
     @property
@@ -79,4 +79,4 @@ class ConsensusEngine(Protocol):
     def introduce(self) -> None:
         """This node's certificate was renewed: show it to the others."""
 
-    def status(self) -> ConsensusStanding: ...
+    def status(self) -> ConsensusView: ...

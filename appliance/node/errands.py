@@ -19,7 +19,7 @@ REFUSALS_EVERY_S = 60.0
 log = logging.getLogger(__name__)
 
 
-class Errands:
+class Executor:
     """Sends work to the aggregator's thread or to a spare one, and owns what runs meanwhile.
 
     Attributes:

@@ -8,14 +8,14 @@ from appliance.rounds.studies import StudyState
 from appliance.words.ids import NodeName
 from appliance.words.sites import listed
 
-KEPT = 300
+MAX_EVENTS = 300
 
 
 class History:
     """The newest events. What operators did to studies comes again from the log after a restart; all else is gone."""
 
     def __init__(self) -> None:
-        self._events: deque[EventView] = deque(maxlen=KEPT)
+        self._events: deque[EventView] = deque(maxlen=MAX_EVENTS)
         self._members: frozenset[NodeName] = frozenset()
 
     def add(self, at: float, text: str) -> None:
@@ -34,7 +34,7 @@ class History:
     def events(self, studies: Iterable[StudyState]) -> list[EventView]:
         """Return all events, with those that the studies remember; the newest last."""
         found = {*self._events, *(event for study in studies for event in _of_study(study))}
-        return sorted(found, key=lambda event: event.at)[-KEPT:]
+        return sorted(found, key=lambda event: event.at)[-MAX_EVENTS:]
 
 
 def _of_study(study: StudyState) -> Iterator[EventView]:

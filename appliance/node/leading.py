@@ -9,20 +9,20 @@ import msgspec
 
 from appliance.exchange.aggregator import ForAnExchange
 from appliance.exchange.envelopes.format import parse_header
-from appliance.mesh.rates import Turnstile
-from appliance.mesh.seen import Seen
+from appliance.mesh.rates import KeyedRateLimiter
+from appliance.mesh.seen import DedupCache
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.lost_models import look_for
 from appliance.node.outlets import CarryOut, Hear, ignore
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.shells import Shells
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.shells import Services
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Made
+from appliance.rounds.collected import AggregationResult
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Monotonic, NodeName, Round, Term, short
-from appliance.words.messages import ModelRequest, Proposed, Signed, encode
-from appliance.words.models import GlobalModel, LockedSum
+from appliance.words.messages import ModelProposal, ModelRequest, SignedStatement, encode
+from appliance.words.models import GlobalModel, MaskedSum
 from appliance.words.parts import Content
 from appliance.words.protocol import fitted
 
@@ -37,7 +37,7 @@ MODELS_AT_ONCE, MODELS_PER_S = 4.0, 0.1
 log = logging.getLogger(__name__)
 
 
-class Leading:
+class AggregatorHandler:
     """Opens and counts envelopes, makes proposed models, signs statements. Its methods run on the event loop.
 
     Args:
@@ -48,9 +48,9 @@ class Leading:
     def __init__(
         self,
         core: NodeCore,
-        shells: Shells,
-        errands: Errands,
-        outbound: Outbound,
+        shells: Services,
+        errands: Executor,
+        outbound: EnvelopeSender,
         *,
         carry_out: CarryOut,
         hear: Hear,
@@ -58,8 +58,8 @@ class Leading:
     ) -> None:
         self._pass_on = pass_on
         self._sending_for: Round = 0
-        self._seen = Seen(ENVELOPES_REMEMBERED)
-        self._models_sent = Turnstile(MODELS_PER_S, MODELS_AT_ONCE)
+        self._seen = DedupCache(ENVELOPES_REMEMBERED)
+        self._models_sent = KeyedRateLimiter(MODELS_PER_S, MODELS_AT_ONCE)
         self._core = core
         self._shells = shells
         self._work = shells.aggregator_work
@@ -99,7 +99,7 @@ class Leading:
         if isinstance(content, ModelRequest):
             if self._sending_for != self._core.studies.next_round:
                 self._sending_for = self._core.studies.next_round
-                self._models_sent = Turnstile(MODELS_PER_S, MODELS_AT_ONCE)
+                self._models_sent = KeyedRateLimiter(MODELS_PER_S, MODELS_AT_ONCE)
             if not self._models_sent.admits(peer, self._now()):
                 self._errands.refused(f"a request for a model by {peer}", "it has asked for many in this round")
                 return
@@ -112,12 +112,12 @@ class Leading:
         """Carry out an action of the aggregator's core."""
         work = self._work
         match action:
-            case do.Say():
+            case do.BroadcastStatement():
                 self._say(action)
             case do.MakeLeaderKey(term):
                 key_ready = functools.partial(self._key_ready, term)
                 self._errands.on_aggregator(functools.partial(work.begin, term), key_ready)
-            case do.Aggregate() | do.BringBack():
+            case do.Aggregate() | do.RestoreModel():
                 self._make_proposed(action)
             case do.ObtainModel(digest, peer):
                 log.debug("asking %s for the committed model %s", peer, short(digest), extra={"peer": peer})
@@ -132,10 +132,10 @@ class Leading:
             case _:
                 assert_never(action)
 
-    def _say(self, action: do.Say) -> None:
+    def _say(self, action: do.BroadcastStatement) -> None:
         """Sign and send; what a leader says to itself needs no signature."""
         statement = action.statement
-        if not action.with_body or not isinstance(statement, Proposed):
+        if not action.with_body or not isinstance(statement, ModelProposal):
             self._send_signed(action, b"")
             return
         if statement.kind == "sum":  # noise: nobody can read it yet
@@ -144,11 +144,11 @@ class Leading:
         seal = functools.partial(self._work.seal_proposed, statement.digest)
         self._errands.on_aggregator(seal, functools.partial(self._send_signed, action))
 
-    def _send_signed(self, action: do.Say, body: Content) -> None:
+    def _send_signed(self, action: do.BroadcastStatement, body: Content) -> None:
         statement = fitted(action.statement, self._shells.mesh.level)
         payload = encode(statement)
         identity = self._shells.credentials.identity
-        signed = Signed(payload, identity.certificate_der, identity.sign(payload), memoryview(body))
+        signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload), memoryview(body))
         if action.to is None:
             self._shells.mesh.broadcast(signed)
             self._hear(statement)
@@ -158,31 +158,31 @@ class Leading:
     def _key_ready(self, term: Term, key: tuple[bytes, bytes]) -> None:
         self._carry_out(self._core.aggregator.key_ready(term, *key, self._now()))
 
-    def _make_proposed(self, action: do.Aggregate | do.BringBack) -> None:
+    def _make_proposed(self, action: do.Aggregate | do.RestoreModel) -> None:
         aggregator, term, round_ = self._core.aggregator, action.term, action.round
 
-        def done(made: Made) -> None:
+        def done(made: AggregationResult) -> None:
             self._errands.mended("state")
             self._carry_out(self._core.model_stored(made.digest, self._now()))
             self._carry_out(aggregator.aggregated(term, round_, made, self._now()))
 
         def failed(error: Exception) -> None:
             self._errands.failed("aggregation", error)
-            if isinstance(action, do.BringBack):
+            if isinstance(action, do.RestoreModel):
                 look_for(action.digest, self._core, self._shells)
             self._carry_out(aggregator.aggregation_failed(term, round_, str(error), self._now()))
 
         match action:
             case do.Aggregate():
                 self._errands.on_aggregator(self._work.aggregate, done, failed)
-            case do.BringBack(digest=former):
+            case do.RestoreModel(digest=former):
                 self._errands.on_aggregator(functools.partial(self._work.bring_back, former), done, failed)
 
     def _bound(self, model: GlobalModel) -> GlobalModel:
         agenda = self._core.aggregator.agenda
         return model if agenda is None else msgspec.structs.replace(model, study_digest=agenda.study.digest)
 
-    async def _propose(self, entry: GlobalModel | LockedSum) -> None:
+    async def _propose(self, entry: GlobalModel | MaskedSum) -> None:
         content = msgspec.msgpack.encode(fitted(entry, self._shells.mesh.level))
         try:
             place = await self._shells.consensus.propose(content)

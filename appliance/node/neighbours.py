@@ -1,11 +1,11 @@
 """What this node notices of its peers' connections, and says as a fault of its own until it is over."""
 
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.ports import Mesh
 from appliance.words.errors import OperatorError
 
 
-def check_twins(mesh: Mesh, errands: Errands) -> None:
+def check_twins(mesh: Mesh, errands: Executor) -> None:
     """Say which nodes run twice."""
     twins = sorted(mesh.twins)
     if not twins:

@@ -30,7 +30,7 @@ class LogLine(NamedTuple):
     node: NodeName | None
 
 
-class News:
+class ProblemLogger:
     """Says each problem once, with what to do about it, and its end."""
 
     def __init__(self) -> None:

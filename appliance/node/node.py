@@ -13,20 +13,20 @@ from appliance.config.reload import reloaded
 from appliance.evidence.export import evidence_of
 from appliance.exchange.ports import KeyPool
 from appliance.node.conditions import condition_of
-from appliance.node.conductor import Conductor
+from appliance.node.conductor import Dispatcher
 from appliance.node.core import NodeCore
 from appliance.node.elections import Elections
 from appliance.node.members import members_view
-from appliance.node.news import News
-from appliance.node.overdue import Overdue, forsakes_leader
-from appliance.node.patience import Patience
+from appliance.node.news import ProblemLogger
+from appliance.node.overdue import StallTimer, forsakes_leader
+from appliance.node.patience import SlowWaitLogger
 from appliance.node.pulse import (
     AGGREGATOR_HANGS_AFTER_S,
     CONSENSUS_HANGS_AFTER_S,
-    Pulse,
+    HangDetector,
 )
-from appliance.node.shells import Shells
-from appliance.node.starting import Starting
+from appliance.node.shells import Services
+from appliance.node.starting import StudyStarter
 from appliance.node.status import (
     PeerWatch,
     lineage_view,
@@ -37,7 +37,7 @@ from appliance.node.status import (
     usual_waits_s,
     waits,
 )
-from appliance.operator.advice import Since
+from appliance.operator.advice import FirstSeenTracker
 from appliance.operator.views import (
     DiskView,
     EventView,
@@ -51,12 +51,12 @@ from appliance.operator.views import (
     UpdateView,
 )
 from appliance.rounds.lineage import Lineage
-from appliance.site.assignment import SpareTime
+from appliance.site.assignment import IdlePolicy
 from appliance.storage.checked import Absent
 from appliance.systemd.notify import Notifier
 from appliance.words.errors import DiskFullError, OperatorError, RemoteError
 from appliance.words.ids import Digest, Monotonic, NodeName, StudyName, Term
-from appliance.words.messages import Condition, Leaving, ResignWanted
+from appliance.words.messages import NodeReport, ResignRequest, ShutdownNotice
 from appliance.words.requests import RemoveMember, Request
 from appliance.words.settings import Rounds
 from appliance.words.studies import Study
@@ -77,9 +77,9 @@ class RunningNode:
         config: Config,
         *,
         core: NodeCore,
-        shells: Shells,
-        conductor: Conductor,
-        starting: Starting,
+        shells: Services,
+        conductor: Dispatcher,
+        starting: StudyStarter,
         faults: dict[str, str],
         elections: Elections,
         pool: KeyPool,
@@ -97,14 +97,14 @@ class RunningNode:
         self._pool = pool
         self._started = shells.clock()
         self._peers = PeerWatch(tuple(shells.mesh.peers), self._started)
-        self._patience = Patience()
-        self._since = Since()
-        self._news = News()
-        self._overdue, self._overdue_s = Overdue(self._started), 0.0
+        self._patience = SlowWaitLogger()
+        self._since = FirstSeenTracker()
+        self._news = ProblemLogger()
+        self._overdue, self._overdue_s = StallTimer(self._started), 0.0
         self._forsaken: Term = 0
         self._next_look = self._started
         self._next_ping = self._started
-        self._consensus_pulse = Pulse(CONSENSUS_HANGS_AFTER_S, self._started)
+        self._consensus_pulse = HangDetector(CONSENSUS_HANGS_AFTER_S, self._started)
 
     # --- what the operator API asks ----------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class RunningNode:
         )
         return msgspec.structs.replace(self._since.dated(status, now), overdue_s=self._overdue_s)
 
-    def _condition(self, disk: DiskView | None) -> Condition:
+    def _condition(self, disk: DiskView | None) -> NodeReport:
         return condition_of(
             self._config.cluster.name,
             self._config.state,
@@ -282,7 +282,7 @@ class RunningNode:
         if leader == self._core.node:
             self._conductor.resign()
         else:
-            self._shells.mesh.send(leader, ResignWanted(term))
+            self._shells.mesh.send(leader, ResignRequest(term))
         return None
 
     def reload(self) -> ReloadedView:
@@ -355,9 +355,9 @@ class RunningNode:
                 consensus.result()  # raises before systemd is told of a stop: it would end a node that waits for space
             notifier.stopping()
             await self._hand_over()
-            self._shells.mesh.broadcast(Leaving("stopped"))
+            self._shells.mesh.broadcast(ShutdownNotice("stopped"))
         except DiskFullError:
-            self._shells.mesh.broadcast(Leaving("disk"))
+            self._shells.mesh.broadcast(ShutdownNotice("disk"))
             raise
         finally:
             stopped.cancel()
@@ -415,10 +415,10 @@ class RunningNode:
             text = "no round has ended under %s for too long: the others may elect another leader"
             log.warning(text, self._core.leader)
 
-    def _spare_time(self, now: Monotonic) -> SpareTime:
+    def _spare_time(self, now: Monotonic) -> IdlePolicy:
         """Without a leader, this node may not know the newest studies yet."""
         studies = self._core.studies.by_name
-        return SpareTime(
+        return IdlePolicy(
             may_train=self._shells.hours.closed(now) is None,
             is_idle=not any(found.state == "open" for found in studies.values()),
             studies=None if self._core.leader is None else {name: found.digest for name, found in studies.items()},

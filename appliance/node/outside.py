@@ -1,6 +1,6 @@
 """What a node reaches beside its own folder: parameters of the composition root.
 
-A test hands over another ``Outside`` and an event loop whose clock jumps: whole nodes then run in one process, on
+A test hands over another ``Environment`` and an event loop whose clock jumps: whole nodes then run in one process, on
 virtual time (``tests/virtual``). Timers and spare threads come from the event loop, and need no parameter.
 """
 
@@ -20,7 +20,7 @@ from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.server import OnMessage, Wants
 from appliance.node import ports, worker
 from appliance.site import server
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.words.clock import Clock, WallClock, system_clock, wall_clock
 from appliance.words.ids import NodeName
@@ -52,7 +52,7 @@ class MakeTrainer(Protocol):
         self,
         models: ModelStore,
         updates: UpdateStore,
-        judgements: Judgements,
+        judgements: EvaluationStore,
         *,
         state: Path,
         most_bytes: int,
@@ -67,7 +67,7 @@ class MakeWorker(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class Environment:
     """The network, the threads, the trainer, the key maker, clocks and randomness; by default the real ones.
 
     Attributes:

@@ -10,7 +10,7 @@ from appliance.words.ids import Monotonic
 from appliance.words.settings import Rounds
 
 
-class Overdue:
+class StallTimer:
     """Adds up the time in which enough sites could train, since the newest model."""
 
     def __init__(self, now: Monotonic) -> None:
@@ -36,7 +36,7 @@ def forsakes_leader(status: Status, rounds: Rounds, overdue_s: float) -> bool:
 
     Args:
         rounds: of the present study.
-        overdue_s: what ``Overdue.observe`` returned for this status.
+        overdue_s: what ``StallTimer.observe`` returned for this status.
     """
     follows = status.leader is not None and status.aggregator == "inactive"
     had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s

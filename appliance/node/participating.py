@@ -6,27 +6,27 @@ from typing import assert_never
 
 from appliance.exchange.participant import OpenedReceipt
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.lost_models import look_for
 from appliance.node.outlets import CarryOut, ignore
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.shells import Shells
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.shells import Services
 from appliance.rounds import actions as do
 from appliance.rounds.giving import FinishedUpdate
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.words.errors import DiskFullError, PrivacyError, RemoteError, StateError
 from appliance.words.ids import Digest, Monotonic, NodeName, Round, StudyName, short
-from appliance.words.messages import LeaderStatement, Proposed, Sealed
+from appliance.words.messages import EnvelopeMessage, LeaderStatement, ModelProposal
 from appliance.words.sites import Absence
 
 log = logging.getLogger(__name__)
 
 
-class Participating:
+class ParticipantHandler:
     """Trains, seals and delivers; opens answers and proposed models. Its methods run on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, outbound: Outbound, *, carry_out: CarryOut
+        self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
     ) -> None:
         self._core = core
         self._shells = shells
@@ -36,7 +36,7 @@ class Participating:
         self._outbound = outbound
         self._round_key = b""
         self._trained_for: tuple[Round, Digest] | None = None
-        self._proposed_body: tuple[Proposed, memoryview] | None = None
+        self._proposed_body: tuple[ModelProposal, memoryview] | None = None
         self._fails_in: StudyName | None = None
 
     def tick(self) -> None:
@@ -51,7 +51,7 @@ class Participating:
 
     def heard(self, statement: LeaderStatement, body: memoryview) -> None:
         """Keep a proposed model's sealed bytes, if the leader sends them."""
-        if statement.leader == self._core.leader and isinstance(statement, Proposed) and body:
+        if statement.leader == self._core.leader and isinstance(statement, ModelProposal) and body:
             self._proposed_body = statement, body
 
     def awaits(self, key_id: bytes) -> bool:
@@ -70,15 +70,15 @@ class Participating:
         """Carry out an action of the participant's core."""
         work = self._work
         match action:
-            case do.Fetch(digest):
+            case do.FetchModel(digest):
                 self._fetch(digest)
-            case do.Forget():
+            case do.DiscardUpdate():
                 # On the thread that trains, so that this update's residual is settled before there is another update.
                 forget = functools.partial(work.forget, action.update_id, action.key_id)
                 self._shells.participant.submit(forget, ignore, functools.partial(self._errands.failed, "state"))
             case do.StoreProposed():
                 self._store_proposed(action.digest)
-            case do.Tell():
+            case do.SendToLeader():
                 self._shells.mesh.send(action.to, action.message)
             case do.Train():
                 self._train(action)
@@ -104,7 +104,7 @@ class Participating:
             want = functools.partial(self._work.want_model, digest)
             self._errands.aside(want, functools.partial(self._shells.mesh.send, peer))
 
-    def _request_sealed(self, sealed: Sealed) -> None:
+    def _request_sealed(self, sealed: EnvelopeMessage) -> None:
         self._errands.mended("envelopes")
         self._outbound.send_request(sealed)
 
@@ -119,7 +119,7 @@ class Participating:
             return
         first = found.first
         learned = first.task, first.classes, first.columns, first.metrics
-        order = Order(action.kind, action.round, action.base, found.study, *learned)
+        order = WorkOrder(action.kind, action.round, action.base, found.study, *learned)
         assignment = self._work.assign(order)
         if (action.round, action.base) == self._trained_for:
             log.info("training for round %d again: its update was lost", action.round, extra={"round": action.round})

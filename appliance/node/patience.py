@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from appliance.node.status import Who
-from appliance.rounds.actions import Waiting
+from appliance.rounds.actions import WaitReason
 from appliance.words.ids import Monotonic
 
 FIRST_S = 5.0
@@ -11,14 +11,14 @@ FIRST_S = 5.0
 MOST_S = 600.0
 
 
-class Patience:
+class SlowWaitLogger:
     """Watches the waits of one node: silent about the usual ones, and never the same line each second."""
 
     def __init__(self) -> None:
         """Nothing has been waited for yet."""
         self._due: dict[tuple[Who, Monotonic], float] = {}
 
-    def lines(self, waits: Iterable[tuple[Who, Waiting]], usual_s: Mapping[Who, float], now: Monotonic) -> list[str]:
+    def lines(self, waits: Iterable[tuple[Who, WaitReason]], usual_s: Mapping[Who, float], now: Monotonic) -> list[str]:
         """Return what is to be logged now. ``usual_s``: how long the present waits last while all is well."""
         lines = []
         due_by_wait = {}

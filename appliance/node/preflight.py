@@ -20,7 +20,7 @@ from appliance.config.config import Config
 from appliance.consensus import raftos_shim
 from appliance.mesh.pki.certificates import cluster_of
 from appliance.mesh.pki.identity import NodeIdentity, read_certificate
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.log import ConsensusLog
 from appliance.words.errors import ConfigurationError, StateError
 
@@ -170,7 +170,7 @@ def _has_network() -> bool:
 
 def _doubts_of_name(config: Config) -> Iterator[str]:
     files = config.identity
-    authority = Trust.read(files.ca).issuer_of(read_certificate(files.certificate))
+    authority = TrustStore.read(files.ca).issuer_of(read_certificate(files.certificate))
     named = "" if authority is None else cluster_of(authority)
     if named and named != config.cluster.name:
         yield (

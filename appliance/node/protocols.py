@@ -1,6 +1,6 @@
 """Which version of the protocol each member speaks, and so what may be used."""
 
-from appliance.node.conditions import Conditions
+from appliance.node.conditions import PeerReports
 from appliance.node.core import NodeCore
 from appliance.node.ports import Mesh
 from appliance.words.errors import OperatorError
@@ -11,10 +11,10 @@ from appliance.words.sites import listed
 from appliance.words.studies import Study
 
 
-class Protocols:
+class PeerVersions:
     """The committed protocol decides what may be used. What peers tell of their versions only explains an error."""
 
-    def __init__(self, core: NodeCore, mesh: Mesh, conditions: Conditions) -> None:
+    def __init__(self, core: NodeCore, mesh: Mesh, conditions: PeerReports) -> None:
         self._core = core
         self._mesh = mesh
         self._conditions = conditions

@@ -8,7 +8,7 @@ AGGREGATOR_HANGS_AFTER_S = 120.0
 """No job of the aggregator takes more than seconds."""
 
 
-class Pulse:
+class HangDetector:
     """Watches one thing that has to go on: its count must change within ``hangs_after_s``."""
 
     def __init__(self, hangs_after_s: float, now: Monotonic) -> None:

@@ -9,32 +9,32 @@ import msgspec
 
 from appliance.mesh.pki.demands import sign
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.members import check_addition, check_removal, members_view
-from appliance.node.protocols import Protocols
-from appliance.node.shells import Shells
-from appliance.node.signing import Signing
-from appliance.node.upgrade import Upgrade
-from appliance.rounds.actions import Ask
+from appliance.node.protocols import PeerVersions
+from appliance.node.shells import Services
+from appliance.node.signing import ValidationHandler
+from appliance.node.upgrade import ProtocolUpgradeHandler
+from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.studies import ANSWERS_KEPT
 from appliance.validation.membership import may_remove
 from appliance.words.errors import OperatorError, StateError
 from appliance.words.ids import NodeName, RequestId, Version
-from appliance.words.messages import Answered, Asked
+from appliance.words.messages import ForwardedReply, ForwardedRequest
 from appliance.words.models import LATEST
 from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, fitted
 from appliance.words.requests import (
     AddMember,
     AuthorizeRollback,
     Change,
-    Demand,
-    Demanded,
+    EnableBft,
     Finalize,
-    Guard,
     Promote,
     RemoveMember,
     Request,
     RollBack,
+    SignedRequest,
+    SiteRequest,
     StartStudy,
     read_demand,
 )
@@ -51,7 +51,7 @@ WAITING_AT_ONCE = 100
 log = logging.getLogger(__name__)
 
 
-class Requests:
+class RequestHandler:
     """Asks the leader, and answers as the leader. Its methods run on the event loop.
 
     Args:
@@ -61,14 +61,14 @@ class Requests:
     def __init__(
         self,
         core: NodeCore,
-        shells: Shells,
-        errands: Errands,
+        shells: Services,
+        errands: Executor,
         cluster: Cluster,
         *,
-        protocols: Protocols,
+        protocols: PeerVersions,
         roll_back: Callable[[Version, RequestId], None],
-        signing: Signing,
-        upgrade: Upgrade,
+        signing: ValidationHandler,
+        upgrade: ProtocolUpgradeHandler,
     ) -> None:
         self._core = core
         self._shells = shells
@@ -126,10 +126,10 @@ class Requests:
 
     async def _here(self, id_: RequestId, request: Request | Change, end: float) -> None:
         """Wait until this node has the result, too: an operator may ask for a started study at once."""
-        while (self._is_to_sign(request) or isinstance(request, Guard | Finalize)) and self._shells.clock() < end:
+        while (self._is_to_sign(request) or isinstance(request, EnableBft | Finalize)) and self._shells.clock() < end:
             if isinstance(request, Finalize) and self._core.studies.protocol >= PROTOCOL:
                 return
-            is_guarded = isinstance(request, Guard) and self._shells.consensus.status().membership.guarded
+            is_guarded = isinstance(request, EnableBft) and self._shells.consensus.status().membership.guarded
             is_added = (
                 isinstance(request, AddMember) and request.node in self._shells.consensus.status().membership.names
             )
@@ -157,44 +157,44 @@ class Requests:
         if leader is None or not self._core.is_member:
             return False
         if self._is_to_sign(request):
-            message = Asked(id_, self._signed(id_, cast(Change, request)))
+            message = ForwardedRequest(id_, self._signed(id_, cast(Change, request)))
         else:
-            message = Asked(id_, cast(Request, request))
+            message = ForwardedRequest(id_, cast(Request, request))
         if leader == self._core.node:
             self._asked(leader, message)
         else:
             self._shells.mesh.send(leader, message)
         return True
 
-    def _signed(self, id_: RequestId, change: Change) -> Demanded:
+    def _signed(self, id_: RequestId, change: Change) -> SignedRequest:
         node = self._core.node
         self._number = max(self._number + 1, self._core.studies.next_number(node))
-        demand = Demand(id_, node, self._number, fitted(change, self._shells.mesh.level))
+        demand = SiteRequest(id_, node, self._number, fitted(change, self._shells.mesh.level))
         return sign(demand, self._shells.credentials.identity, self._cluster.name)
 
-    def begin(self, action: Ask) -> None:
+    def begin(self, action: SubmitRequest) -> None:
         """Carry out what the core asks for; the core asks again if nothing comes of it."""
         self._send(action.id, action.change)
 
-    def take(self, peer: NodeName, message: Asked | Answered) -> None:
+    def take(self, peer: NodeName, message: ForwardedRequest | ForwardedReply) -> None:
         """A peer asks this node as the leader, or answers as the leader."""
-        if isinstance(message, Asked):
+        if isinstance(message, ForwardedRequest):
             self._asked(peer, message)
         elif peer == self._core.leader:
             self._answered(message)
 
-    def _answered(self, message: Answered) -> None:
+    def _answered(self, message: ForwardedReply) -> None:
         answer = self._answers.get(message.id)
         if answer is not None and not answer.done():
             answer.set_result(message.refusal)
 
-    def _asked(self, peer: NodeName, message: Asked) -> None:
+    def _asked(self, peer: NodeName, message: ForwardedRequest) -> None:
         # What is being done already is not begun again.
         if self._core.is_leading and message.id not in self._at_work and len(self._at_work) < WAITING_AT_ONCE:
             self._at_work.add(message.id)
             self._errands.keep(self._work(peer, message))
 
-    async def _work(self, peer: NodeName, message: Asked) -> None:
+    async def _work(self, peer: NodeName, message: ForwardedRequest) -> None:
         refusal = self._done.get(message.id)  # the answer got lost
         try:
             if refusal is None and await self._settled(lambda: None if self._upgrade.is_founding else "") == "":
@@ -211,18 +211,18 @@ class Requests:
         if len(self._done) > ANSWERS_KEPT:
             del self._done[next(iter(self._done))]
         if peer == self._core.node:
-            self._answered(Answered(message.id, refusal))
+            self._answered(ForwardedReply(message.id, refusal))
         else:
-            self._shells.mesh.send(peer, Answered(message.id, refusal))
+            self._shells.mesh.send(peer, ForwardedReply(message.id, refusal))
 
-    async def _do(self, by: NodeName, message: Asked) -> str | None:
+    async def _do(self, by: NodeName, message: ForwardedRequest) -> str | None:
         """Return why a request can't be done; empty once it is committed; None if this node can't say.
 
         A leader before this one may have done it. Raises OperatorError.
         """
         id_, request = message.id, message.request
         is_new = id_ not in self._core.studies.answers
-        if isinstance(request, Demanded):
+        if isinstance(request, SignedRequest):
             return await self._demanded(by, id_, request, is_new=is_new)
         if is_new:
             self._protocols.check(request)  # here too: the node that asks may know less of the others
@@ -236,14 +236,14 @@ class Requests:
                 return await self._add(request)
             case Finalize():
                 return await self._finalize()
-            case Guard():
+            case EnableBft():
                 if not consensus.status().membership.guarded:
                     await consensus.guard()
                 return await self._settled(lambda: "" if consensus.status().membership.guarded else None)
             case _:
                 return "this must be signed by the site that asks"
 
-    async def _demanded(self, by: NodeName, id_: RequestId, demanded: Demanded, *, is_new: bool) -> str | None:
+    async def _demanded(self, by: NodeName, id_: RequestId, demanded: SignedRequest, *, is_new: bool) -> str | None:
         """Do what a site has signed; see ``_do``."""
         demand = read_demand(demanded)
         if (demand.request, demand.by) != (id_, by) or not self._signing.may_propose(demanded):
@@ -268,7 +268,7 @@ class Requests:
             refusal = await self._commit(id_, demanded, is_new=is_new)
             return await self._remove(node) if refusal == "" and wanted else refusal
 
-    async def _commit(self, id_: RequestId, demanded: Demanded, *, is_new: bool) -> str | None:
+    async def _commit(self, id_: RequestId, demanded: SignedRequest, *, is_new: bool) -> str | None:
         if is_new:
             now = min(max(self._shells.wall().timestamp(), 0.0), LATEST)
             entry = msgspec.structs.replace(demanded, at=now)

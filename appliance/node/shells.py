@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 
 from appliance.evidence.store import EvidenceStore
-from appliance.exchange.aggregator import AggregatorWork
-from appliance.exchange.participant import ParticipantWork
+from appliance.exchange.aggregator import AggregatorJobs
+from appliance.exchange.participant import ParticipantJobs
 from appliance.exchange.ports import SiteTrainer
-from appliance.exchange.sum.keeping import LockStore
-from appliance.exchange.sum.work import SumWork
-from appliance.mesh.pki.signatures import Certificates
+from appliance.exchange.sum.keeping import ShareStore
+from appliance.exchange.sum.work import SecAggJobs
+from appliance.mesh.pki.signatures import ConsensusSigner
 from appliance.mesh.pki.statements import StatementVerifier
 from appliance.node.credentials import Credentials
 from appliance.node.engine import ConsensusEngine
@@ -20,21 +20,21 @@ from appliance.words.random import RandomBytes
 
 
 @dataclass(frozen=True, slots=True)
-class Shells:
+class Services:
     """Everything with side effects that a conductor uses; made by the composition root."""
 
     consensus: ConsensusEngine
     mesh: Mesh
     credentials: Credentials
-    signatures: Certificates
+    signatures: ConsensusSigner
     verifier: StatementVerifier
     models: ModelStore
     participant: Worker
-    participant_work: ParticipantWork
+    participant_work: ParticipantJobs
     aggregator: Worker
-    aggregator_work: AggregatorWork
-    sums: SumWork
-    locks: LockStore
+    aggregator_work: AggregatorJobs
+    sums: SecAggJobs
+    locks: ShareStore
     evidence: EvidenceStore
     trainer: SiteTrainer
     random: RandomBytes

@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 from appliance.mesh.pki.demands import check, is_current
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
-from appliance.node.shells import Shells
-from appliance.node.sums.participating import SumsParticipating
+from appliance.node.errands import Executor
+from appliance.node.shells import Services
+from appliance.node.sums.participating import SecAggParticipantHandler
 from appliance.raft.messages import Index
 from appliance.raft.proposal import Objection, Proposal
 from appliance.validation.context import Observations
@@ -15,8 +15,8 @@ from appliance.validation.validator import is_well_formed, validate
 from appliance.words.entries import read_entry
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Digest, Monotonic, Term
-from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Demanded
+from appliance.words.models import GlobalModel, MaskedSum
+from appliance.words.requests import SignedRequest
 from appliance.words.settings import Cluster
 from appliance.words.throttle import Throttle
 
@@ -30,7 +30,7 @@ LOG_INTERVAL_S = 60.0
 log = logging.getLogger(__name__)
 
 
-class Signing:
+class ValidationHandler:
     """Its methods run on the event loop.
 
     Args:
@@ -40,10 +40,10 @@ class Signing:
     def __init__(
         self,
         core: NodeCore,
-        shells: Shells,
-        errands: Errands,
+        shells: Services,
+        errands: Executor,
         cluster: Cluster,
-        sums: SumsParticipating,
+        sums: SecAggParticipantHandler,
         *,
         fetch: Callable[[Digest], None],
     ) -> None:
@@ -64,7 +64,7 @@ class Signing:
         """As ``Application.accepts``."""
         return is_well_formed(data, self.has_signed)
 
-    def has_signed(self, demanded: Demanded) -> bool:
+    def has_signed(self, demanded: SignedRequest) -> bool:
         """Tell whether a request is signed by the site in whose name it is made."""
         try:
             check(demanded, self._shells.credentials.trust, self._cluster.name)
@@ -72,10 +72,10 @@ class Signing:
             return False
         return True
 
-    def _is_current(self, demanded: Demanded) -> bool:
+    def _is_current(self, demanded: SignedRequest) -> bool:
         return is_current(demanded, self._shells.credentials.trust, self._shells.wall())
 
-    def may_propose(self, demanded: Demanded) -> bool:
+    def may_propose(self, demanded: SignedRequest) -> bool:
         """Tell whether followers can be expected to accept a request's signature."""
         return self.has_signed(demanded) and self._is_current(demanded)
 
@@ -109,7 +109,7 @@ class Signing:
         entry = next(each for each in proposal.entries if each.index == index)
         found = read_entry(entry.data) if entry.kind == "data" else None
         masked = self._core.studies.locked
-        if not isinstance(found, GlobalModel | LockedSum):
+        if not isinstance(found, GlobalModel | MaskedSum):
             return
         needed = (found.digest,) if masked is None else (masked.base, masked.digest, found.digest)
         missing = next((digest for digest in needed if digest not in self._core.stored), None)

@@ -6,12 +6,12 @@ from collections import Counter
 from pathlib import Path
 
 from appliance.config.study_file import OTHER_STUDY, load_study, read_initial
-from appliance.node.conductor import Conductor
+from appliance.node.conductor import Dispatcher
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
-from appliance.node.shells import Shells
-from appliance.rounds.retry import Retry
-from appliance.site.assignment import Order
+from appliance.node.errands import Executor
+from appliance.node.shells import Services
+from appliance.rounds.retry import Backoff
+from appliance.site.assignment import WorkOrder
 from appliance.words.errors import OperatorError
 from appliance.words.ids import Digest, Monotonic
 from appliance.words.protocol import fitted
@@ -22,7 +22,7 @@ OTHERS_AFTER_S = 10.0
 """The leader starts the cluster's first study. If it can't, another node does."""
 
 
-class Starting:
+class StudyStarter:
     """Starts what an operator asks for, and the first study of a new cluster. Its methods run on the event loop.
 
     Args:
@@ -30,14 +30,14 @@ class Starting:
     """
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, conductor: Conductor, first: Path | None
+        self, core: NodeCore, shells: Services, errands: Executor, conductor: Dispatcher, first: Path | None
     ) -> None:
         self._core = core
         self._shells = shells
         self._errands = errands
         self._conductor = conductor
         self._first = first
-        self._retry = Retry(first_s=5.0, most_s=60.0)
+        self._retry = Backoff(first_s=5.0, most_s=60.0)
         self._is_starting = False
         self._making: set[asyncio.Future[FirstModel]] = set()
 
@@ -129,7 +129,7 @@ class Starting:
         made: asyncio.Future[FirstModel] = asyncio.get_running_loop().create_future()
         work = self._shells.participant_work
         work.pause()  # a training under way goes on afterwards
-        assignment = work.assign(Order("first", self._core.studies.next_round, base, study))
+        assignment = work.assign(WorkOrder("first", self._core.studies.next_round, base, study))
         make = functools.partial(work.make_first_model, assignment)
         self._shells.participant.submit(make, functools.partial(_finish, made), functools.partial(_fail, made))
         self._making.add(made)

@@ -27,14 +27,14 @@ from appliance.operator.views import (
     UpdateView,
     WaitingView,
 )
-from appliance.operator.votes import Votes
+from appliance.operator.votes import QuorumCount
 from appliance.raft.ready import Role
-from appliance.rounds.actions import Waiting
-from appliance.rounds.collected import Phase
+from appliance.rounds.actions import WaitReason
+from appliance.rounds.collected import AggregatorPhase
 from appliance.rounds.lineage import Lineage
-from appliance.rounds.step import Step
+from appliance.rounds.step import ParticipantPhase
 from appliance.rounds.studies import StudyState
-from appliance.storage.judgements import Judgement
+from appliance.storage.judgements import LocalEvaluation
 from appliance.words.ids import Digest, Monotonic, NodeName
 from appliance.words.measures import ACCURACY
 from appliance.words.models import GlobalModel, Metrics
@@ -89,21 +89,23 @@ class PeerWatch:
         return {peer: "up" if peer in self._live else "down" for peer in sorted(self._since)}
 
 
-def waits(core: NodeCore, peers: PeerWatch, now: Monotonic) -> list[tuple[Who, Waiting]]:
+def waits(core: NodeCore, peers: PeerWatch, now: Monotonic) -> list[tuple[Who, WaitReason]]:
     """Return all that this node waits for now, and which part of it waits."""
     down = peers.down_text(now)
-    found: list[tuple[Who, Waiting]] = []
+    found: list[tuple[Who, WaitReason]] = []
     if not core.is_member:
         how = f": p2pfl-node member add {core.node} --host HOST, on any other node" if core.joins else ""
-        found.append(("node", Waiting(f"{_outside(core)}{how}", core.member_since, None)))
+        found.append(("node", WaitReason(f"{_outside(core)}{how}", core.member_since, None)))
     elif core.leader is None:
-        votes = Votes.of(core.aggregator.electorate.members, {core.node, *peers.live}, core.aggregator.electorate.liars)
+        votes = QuorumCount.of(
+            core.aggregator.electorate.members, {core.node, *peers.live}, core.aggregator.electorate.liars
+        )
         reason = f"waiting for a leader: {votes.up} of {votes.members} nodes up, {votes.needed} needed"
-        found.append(("node", Waiting(_with(reason, down), core.leader_since, None)))
-    if core.is_leading and core.aggregator.phase is not Phase.AGGREGATING:
+        found.append(("node", WaitReason(_with(reason, down), core.leader_since, None)))
+    if core.is_leading and core.aggregator.phase is not AggregatorPhase.AGGREGATING:
         wait = core.aggregator.waiting
-        missing = down if core.aggregator.phase in (Phase.COLLECTING, Phase.REPLICATING) else ""
-        found.append(("aggregator", Waiting(_with(wait.reason, missing), wait.since, wait.until)))
+        missing = down if core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING) else ""
+        found.append(("aggregator", WaitReason(_with(wait.reason, missing), wait.since, wait.until)))
     found.append(("participant", core.participant.waiting))
     return found
 
@@ -114,8 +116,8 @@ def usual_waits_s(core: NodeCore) -> dict[Who, float]:
     round_s = 2 * max((model.duration_s for model in core.lineage.models[-_ROUNDS_COMPARED:]), default=0.0)
     return {
         "node": 0.0,
-        "aggregator": interval_s if core.aggregator.phase is Phase.RESTING else round_s,
-        "participant": interval_s if core.participant.step is Step.NO_ROUND else round_s,
+        "aggregator": interval_s if core.aggregator.phase is AggregatorPhase.RESTING else round_s,
+        "participant": interval_s if core.participant.step is ParticipantPhase.NO_ROUND else round_s,
     }
 
 
@@ -127,7 +129,7 @@ def _with(reason: str, addition: str) -> str:
     return f"{reason}; {addition}" if addition else reason
 
 
-def view(who: Who, wait: Waiting, now: Monotonic) -> WaitingView:
+def view(who: Who, wait: WaitReason, now: Monotonic) -> WaitingView:
     """Return a wait as the operator API shows it: in seconds from now."""
     until = None if wait.until is None or wait.until == float("-inf") else max(0.0, wait.until - now)
     return WaitingView(who, wait.reason, max(0.0, now - wait.since), until)
@@ -149,7 +151,7 @@ def status_of(
     network: NetworkView,
     faults: Mapping[str, str],
     disk: DiskView | None,
-    judgement: Judgement | None = None,
+    judgement: LocalEvaluation | None = None,
     is_beginning: bool = False,
     cluster: str = "",
     engine: str = "p2pfl",
@@ -175,7 +177,7 @@ def status_of(
         ready=core.leader is not None and core.is_member,
         version=__version__,
         summary=summary(core, peers),
-        progress=progress if core.participant.step is Step.TRAINING else None,
+        progress=progress if core.participant.step is ParticipantPhase.TRAINING else None,
         update=update,
         waiting=[view(who, wait, now) for who, wait in waits(core, peers, now)],
         turns=dict(turns),
@@ -290,7 +292,7 @@ def _judged(found: tuple[GlobalModel, Metrics] | None) -> JudgedView | None:
     return None if found is None else JudgedView(found[0].version, found[1])
 
 
-def _judged_here(lineage: Lineage, found: Judgement | None) -> HereView | None:
+def _judged_here(lineage: Lineage, found: LocalEvaluation | None) -> HereView | None:
     if found is None:
         return None
     versions = {model.digest: model.version for model in lineage.models}
@@ -344,7 +346,7 @@ def _lacking(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> di
 
 
 def lineage_view(
-    lineage: Lineage, stored: Collection[Digest], newest: int, judgement: Judgement | None = None
+    lineage: Lineage, stored: Collection[Digest], newest: int, judgement: LocalEvaluation | None = None
 ) -> list[LineageEntry]:
     """Return the newest models of a lineage as the operator API shows them; ``newest``: how many, 0 for all."""
     answers = {} if judgement is None else judgement.answers

@@ -6,7 +6,7 @@ HEARD_WITHIN_S = 1.0
 """A follower hears of a new leader up to this much later, and so measures a shorter period."""
 
 
-class Succession:
+class LeaderChangeLogger:
     """Remembers who led last, and since when.
 
     Args:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from appliance.rounds.training import Closed
+from appliance.rounds.training import OutsideTrainingHours
 from appliance.words.hours import DAY, Hours, in_words
 from appliance.words.ids import Monotonic
 
@@ -24,7 +24,7 @@ class TrainingHours:
         """Train in these hours from now on."""
         self._hours = Hours(hours)
 
-    def closed(self, now: Monotonic) -> Closed | None:
+    def closed(self, now: Monotonic) -> OutsideTrainingHours | None:
         """Return until when this node may not train; None if it may now."""
         local = self._local_time()
         minute = local.weekday() * DAY + local.hour * 60 + local.minute
@@ -33,4 +33,4 @@ class TrainingHours:
         wait = self._hours.opens_in(minute)
         opens = local.replace(second=0, microsecond=0) + timedelta(minutes=wait)
         # timestamp() knows of summer time: what lies ahead may be an hour more or less than the wall's difference.
-        return Closed(in_words(minute, wait), Monotonic(now + opens.timestamp() - local.timestamp()))
+        return OutsideTrainingHours(in_words(minute, wait), Monotonic(now + opens.timestamp() - local.timestamp()))

@@ -8,13 +8,13 @@ import msgspec
 
 from appliance.mesh.pki.demands import sign
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
-from appliance.node.shells import Shells
+from appliance.node.errands import Executor
+from appliance.node.shells import Services
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import NodeName, Term
 from appliance.words.messages import UpgradeSigned, UpgradeWanted
 from appliance.words.protocol import PROTOCOL
-from appliance.words.requests import AcceptProtocol, Demand, Demanded, ProtocolUpgrade, read_demand
+from appliance.words.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, read_demand
 from appliance.words.settings import Cluster
 from appliance.words.sites import listed
 
@@ -22,18 +22,23 @@ COLLECT_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.5
 
 
-class Upgrade:
+class ProtocolUpgradeHandler:
     """Its methods run on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, cluster: Cluster, is_signed: Callable[[Demanded], bool]
+        self,
+        core: NodeCore,
+        shells: Services,
+        errands: Executor,
+        cluster: Cluster,
+        is_signed: Callable[[SignedRequest], bool],
     ) -> None:
         self._core = core
         self._shells = shells
         self._errands = errands
         self._cluster = cluster
         self._is_signed = is_signed
-        self._signatures: dict[NodeName, Demanded] = {}
+        self._signatures: dict[NodeName, SignedRequest] = {}
         self._proposed_in: Term | None = None
 
     @property
@@ -96,6 +101,6 @@ class Upgrade:
             raise RemoteError("upgrade: not the sender's signature of this protocol")
         self._signatures[peer] = message.signed
 
-    def _sign(self, term: Term) -> Demanded:
-        request = Demand(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL, term))
+    def _sign(self, term: Term) -> SignedRequest:
+        request = SiteRequest(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL, term))
         return sign(request, self._shells.credentials.identity, self._cluster.name)

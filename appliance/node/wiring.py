@@ -16,36 +16,36 @@ from appliance.consensus.driver import ConsensusDriver
 from appliance.consensus.raftos_engine import RaftosEngine
 from appliance.consensus.transport import Transport
 from appliance.evidence.store import EvidenceStore
-from appliance.exchange.aggregator import AggregatorWork
-from appliance.exchange.participant import ParticipantWork, finished
+from appliance.exchange.aggregator import AggregatorJobs
+from appliance.exchange.participant import ParticipantJobs, finished
 from appliance.exchange.sealed.encoder import UpdateEncoder
 from appliance.exchange.sealed.tokens.wallet import Wallet
-from appliance.exchange.sum.keeping import LockStore
-from appliance.exchange.sum.work import SumWork
+from appliance.exchange.sum.keeping import ShareStore
+from appliance.exchange.sum.work import SecAggJobs
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.signatures import Certificates
+from appliance.mesh.pki.signatures import ConsensusSigner
 from appliance.mesh.pki.statements import StatementVerifier
-from appliance.node.callbacks import Callbacks
+from appliance.node.callbacks import DispatcherProxy
 from appliance.node.child import kept_running
-from appliance.node.conductor import Conductor
+from appliance.node.conductor import Dispatcher
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.elections import Elections
 from appliance.node.engine import ConsensusEngine
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.full_disk import run_while_space_lasts
 from appliance.node.node import RunningNode
-from appliance.node.outside import MakeWorker, Outside
+from appliance.node.outside import Environment, MakeWorker
 from appliance.node.ports import Worker
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.shells import Shells
-from appliance.node.starting import Starting
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.shells import Services
+from appliance.node.starting import StudyStarter
 from appliance.node.training_hours import TrainingHours
 from appliance.operator.server import operator_api
 from appliance.rounds.giving import FinishedUpdate
 from appliance.storage.checked import Absent
 from appliance.storage.files import open_folder
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.storage.lock import lock_folder
 from appliance.storage.models import ModelStore, ResidualStore, UpdateStore
 from appliance.storage.seeds import seed
@@ -79,7 +79,7 @@ async def run(
     Raises:
         OperatorError: it can't start, or not go on: one sentence that says why and what to do.
     """
-    outside, notifier = Outside(), Notifier()
+    outside, notifier = Environment(), Notifier()
     bugs: list[Exception] = []
     stop_on_bugs(stop, bugs, outside.clock)
 
@@ -125,20 +125,22 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
 
 
 @contextlib.asynccontextmanager
-async def running_node(config: Config, outside: Outside, reread: Callable[[], Config]) -> AsyncIterator[RunningNode]:
+async def running_node(
+    config: Config, outside: Environment, reread: Callable[[], Config]
+) -> AsyncIterator[RunningNode]:
     """Wire a node: shells first, then the core that decides, then what drives it."""
     clock = outside.clock
     identity = NodeIdentity.load(config.identity, config.node)
     async with contextlib.AsyncExitStack() as stack:
         models, updates = ModelStore(config.state / "models"), UpdateStore(config.state / "update")
-        judgements = Judgements(config.state / "judgements")
+        judgements = EvaluationStore(config.state / "judgements")
         folder, largest = config.state, config.max_message_bytes
         trainer = await stack.enter_async_context(
             outside.trainer(models, updates, judgements, state=folder, most_bytes=largest, clock=clock)
         )
         suite = config.envelopes.seal
         pool = stack.enter_context(outside.keys(config.envelopes.pool, config.envelopes.rsa_bits, suite))
-        participant_work = ParticipantWork(
+        participant_work = ParticipantJobs(
             trainer,
             models,
             updates,
@@ -149,9 +151,9 @@ async def running_node(config: Config, outside: Outside, reread: Callable[[], Co
             wallet=Wallet(seed(config.state / "tokens.seed")),
             suite=suite,
         )
-        callbacks = Callbacks()
+        callbacks = DispatcherProxy()
         aggregator = _worker(stack, outside.worker, "aggregator")
-        errands = Errands(aggregator, clock)
+        errands = Executor(aggregator, clock)
         credentials = Credentials(
             config.identity, identity, config.state / "trust.pem", errands, changed=lambda: _trust(shells)
         )
@@ -167,14 +169,14 @@ async def running_node(config: Config, outside: Outside, reread: Callable[[], Co
             cluster=config.cluster.name,
             clock=clock,
         )
-        signatures = Certificates(
+        signatures = ConsensusSigner(
             lambda: credentials.identity,
             lambda: credentials.trust,
             config.cluster.name,
             config.state / "certificates.pem",
         )
         consensus = _engine(config, outside, callbacks, mesh.lanes, signatures)
-        shells = Shells(
+        shells = Services(
             consensus=consensus,
             mesh=mesh,
             credentials=credentials,
@@ -184,15 +186,15 @@ async def running_node(config: Config, outside: Outside, reread: Callable[[], Co
             participant=_worker(stack, outside.worker, "participant"),
             participant_work=participant_work,
             aggregator=aggregator,
-            aggregator_work=AggregatorWork(
+            aggregator_work=AggregatorJobs(
                 models,
                 pool,
                 outside.random.randbytes,
                 folder=config.state / "collected",
                 suite=suite,
             ),
-            sums=SumWork(models, updates, spool, suite),
-            locks=LockStore(config.state / "locks"),
+            sums=SecAggJobs(models, updates, spool, suite),
+            locks=ShareStore(config.state / "locks"),
             evidence=EvidenceStore(config.state / "evidence"),
             trainer=trainer,
             random=outside.random.randbytes,
@@ -221,9 +223,9 @@ async def running_node(config: Config, outside: Outside, reread: Callable[[], Co
         )
         elections = Elections(config.node)
         stack.push_async_callback(errands.close)
-        outbound = Outbound(core, shells, errands, outside.random)
-        conductor = callbacks.target = Conductor(core, shells, errands, elections, outbound, cluster=config.cluster)
-        starting = Starting(core, shells, errands, conductor, config.studies.first)
+        outbound = EnvelopeSender(core, shells, errands, outside.random)
+        conductor = callbacks.target = Dispatcher(core, shells, errands, elections, outbound, cluster=config.cluster)
+        starting = StudyStarter(core, shells, errands, conductor, config.studies.first)
         stack.callback(starting.close)
         yield RunningNode(
             config,
@@ -238,7 +240,7 @@ async def running_node(config: Config, outside: Outside, reread: Callable[[], Co
         )
 
 
-def _trust(shells: Shells) -> None:
+def _trust(shells: Services) -> None:
     """Another identity or revocation list is in force: use it everywhere, and tell the peers of the list."""
     credentials, mesh = shells.credentials, shells.mesh
     mesh.set_identity(credentials.identity, credentials.trust.revoked)
@@ -253,7 +255,7 @@ def _trust(shells: Shells) -> None:
 
 
 def _engine(
-    config: Config, outside: Outside, callbacks: Callbacks, lanes: Transport, signatures: Certificates
+    config: Config, outside: Environment, callbacks: DispatcherProxy, lanes: Transport, signatures: ConsensusSigner
 ) -> ConsensusEngine:
     if config.consensus.engine == "raftos":
         return RaftosEngine(

@@ -11,19 +11,19 @@ from aiohttp import web
 
 from appliance.operator.permission import caller
 from appliance.operator.reading import as_json
-from appliance.operator.subject import Subject
+from appliance.operator.subject import BackendSlot
 from appliance.words.errors import OperatorError
 from appliance.words.ids import Digest
 from appliance.words.requests import (
     AddMember,
-    Decide,
+    EnableBft,
     Finalize,
-    Guard,
     RemoveMember,
     Request,
     RollBack,
+    SetApproval,
+    SetStudyState,
     StartStudy,
-    Steer,
 )
 from appliance.words.studies import Study
 
@@ -34,7 +34,7 @@ LARGEST_MODEL = 2**34
 log = logging.getLogger(__name__)
 
 
-def acting(subject: Subject) -> list[web.RouteDef]:
+def acting(subject: BackendSlot) -> list[web.RouteDef]:
     """Return the routes that need permission."""
 
     async def model(request: web.Request) -> web.Response:
@@ -119,9 +119,9 @@ def in_words(request: Request) -> str:
     match request:
         case StartStudy(study=study):
             words = f"starts the study {study.name}"
-        case Decide(study=name, digest=digest, approves=approves):
+        case SetApproval(study=name, digest=digest, approves=approves):
             words = f"{'approves' if approves else 'refuses'} the study {name} ({digest})"
-        case Steer(study=name, to=to):
+        case SetStudyState(study=name, to=to):
             words = f"asks to {to} the study {name}"
         case RollBack(version):
             words = f"rolls back to version {version}"
@@ -129,7 +129,7 @@ def in_words(request: Request) -> str:
             words = f"adds {node} ({host})"
         case RemoveMember(node, wanted):
             words = f"removes {node}" if wanted else f"no longer wants to remove {node}"
-        case Guard():
+        case EnableBft():
             words = "has the cluster withstand members that lie"
         case Finalize():
             words = "finalizes the upgrade"

@@ -1,6 +1,6 @@
 """The cluster's problems, and what to do about them: the sentences of the console, ``status`` and the metrics.
 
-Pure functions turn a status into sentences. Only ``Since`` has a state, and gets the time from its caller. Each
+Pure functions turn a status into sentences. Only ``FirstSeenTracker`` has a state, and gets the time from its caller. Each
 sentence names the machine that it is about. If this node can't know a cause, the sentence says what this node sees.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from appliance.operator.cures import ABSENCES, FAULTS, LOG, STATUS, UNKNOWN, Cure, of_machine
+from appliance.operator.cures import ABSENCES, FAULTS, LOG, STATUS, UNKNOWN, Remedy, of_machine
 from appliance.operator.learning import quality, sentence, trend, underway, waits_for_approval
 from appliance.operator.machines import of_machines, strangers
 from appliance.operator.outlook import (
@@ -58,7 +58,7 @@ def advised(status: Status) -> Status:
     )
 
 
-class Since:
+class FirstSeenTracker:
     """Remembers when each problem was first seen. Problems with the same ``key`` are the same problem."""
 
     def __init__(self) -> None:
@@ -183,7 +183,7 @@ def _of_the_sites(status: Status) -> Iterator[ProblemView]:
                 if status.leader in (None, status.node):
                     continue  # it is back, and no leader has announced that yet
                 what = f"{status.leader} does not hear {node}, and {status.node} does."
-                cure = Cure(f"Mend the network between {status.leader} and {node}.", STATUS)
+                cure = Remedy(f"Mend the network between {status.leader} and {node}.", STATUS)
             elif way:
                 cause = f"{status.node} can't reach it: {way}. "
         todo, command = cause + cure.todo.format(node=node), of_machine(status, node, cure)

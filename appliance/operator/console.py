@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from appliance.operator.subject import Subject
+from appliance.operator.subject import BackendSlot
 from appliance.operator.views import Status
 
 PAGE = Path(__file__).parent / "page"
@@ -46,7 +46,7 @@ _HEADERS = {
 class Feed:
     """The events for all viewers, computed once. For each viewer, only the last event's number is kept."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, subject: BackendSlot) -> None:
         self._subject = subject
         self._looked = self._said = float("-inf")
         self._essence: object = None
@@ -117,7 +117,7 @@ def _essence(status: Status) -> object:
 class Viewers:
     """Streams a node's events to the pages that show them."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, subject: BackendSlot) -> None:
         self._feed = Feed(subject)
         self._count = 0
 
@@ -153,7 +153,7 @@ class Viewers:
         return response
 
 
-def console(subject: Subject) -> list[web.RouteDef]:
+def console(subject: BackendSlot) -> list[web.RouteDef]:
     """Return the routes of the page and of its events."""
     return [web.get("/v1/events", Viewers(subject).answer), *page()]
 

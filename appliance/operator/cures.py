@@ -11,7 +11,7 @@ from appliance.words.ids import NodeName
 from appliance.words.sites import Absence
 
 
-class Cure(NamedTuple):
+class Remedy(NamedTuple):
     """What to do. ``{node}`` stands for the node, ``{study}`` for the study that trains.
 
     Attributes:
@@ -32,47 +32,47 @@ FREE = "df -h /var/lib/p2pfl-node"
 READ_LOG = "journalctl -u p2pfl-node -p warning"
 READ_TRAINER = "journalctl -u p2pfl-trainer"
 
-ABSENCES: dict[Absence, Cure] = {
-    "down": Cure("Start {node}. If it runs, its own status says whom it can't reach, and why.", "", START),
-    "stopped": Cure("Start {node} again when it may take part.", "", START),
-    "unreachable": Cure("A firewall, a wrong address or a wrong clock may be the cause. Begin on {node}.", CHECK),
-    "disk": Cure("Free space on the disk of {node}. It goes on by itself.", "df -h", FREE),
-    "storage": Cure("Find out on {node} whether the disk fails, or who owns the state folder.", CHECK),
-    "trainer": Cure(
+ABSENCES: dict[Absence, Remedy] = {
+    "down": Remedy("Start {node}. If it runs, its own status says whom it can't reach, and why.", "", START),
+    "stopped": Remedy("Start {node} again when it may take part.", "", START),
+    "unreachable": Remedy("A firewall, a wrong address or a wrong clock may be the cause. Begin on {node}.", CHECK),
+    "disk": Remedy("Free space on the disk of {node}. It goes on by itself.", "df -h", FREE),
+    "storage": Remedy("Find out on {node} whether the disk fails, or who owns the state folder.", CHECK),
+    "trainer": Remedy(
         "Start the trainer of {node}. Its log says why it ended.",
         "p2pfl-node trainer",
         "systemctl restart p2pfl-trainer",
     ),
-    "task": Cure("Only {node} itself says what is wrong, since that may quote its data.", STATUS, READ_TRAINER),
-    "approval": Cure("Look at the study on {node}, and approve or refuse it there.", "p2pfl-node study show {study}"),
-    "privacy": Cure("The others train without {node}. Its operator may allow more: data.NAME.epsilon in node.toml."),
-    "late": Cure("Find out what slows {node} down, or give the next study a longer rounds.deadline_s.", STATUS),
+    "task": Remedy("Only {node} itself says what is wrong, since that may quote its data.", STATUS, READ_TRAINER),
+    "approval": Remedy("Look at the study on {node}, and approve or refuse it there.", "p2pfl-node study show {study}"),
+    "privacy": Remedy("The others train without {node}. Its operator may allow more: data.NAME.epsilon in node.toml."),
+    "late": Remedy("Find out what slows {node} down, or give the next study a longer rounds.deadline_s.", STATUS),
 }
 """For each reason for a site to be missing that is a problem."""
-UNKNOWN = Cure("This node does not know why. {node} itself may.", STATUS)
+UNKNOWN = Remedy("This node does not know why. {node} itself may.", STATUS)
 
 FAULTS = {
-    "training": Cure("The whole error is in the trainer's log. {node} tries again by itself.", "", READ_TRAINER),
-    "checkpoint": Cure(
+    "training": Remedy("The whole error is in the trainer's log. {node} tries again by itself.", "", READ_TRAINER),
+    "checkpoint": Remedy(
         "Check the disk of {node}. Without a checkpoint, a restart trains the round from its beginning.", "df -h", FREE
     ),
-    "task": Cure("Mend the task or its data. The trainer of {node} tries again by itself.", "", READ_TRAINER),
-    "state": Cure("Check the disk of {node} and who owns its state folder.", CHECK),
+    "task": Remedy("Mend the task or its data. The trainer of {node} tries again by itself.", "", READ_TRAINER),
+    "state": Remedy("Check the disk of {node} and who owns its state folder.", CHECK),
     "trainer": ABSENCES["trainer"],
-    "copy": Cure(""),
-    "members": Cure(
+    "copy": Remedy(""),
+    "members": Remedy(
         "Make cluster.members in the node.toml of {node} those of p2pfl-node member list, and {node} itself. Then "
         "restart {node}.",
     ),
-    "signing": Cure("Until then one node fewer may fail. If this lasts, start an election.", "p2pfl-node resign"),
-    "validation": Cure("If too few members sign, they elect another leader. If this repeats, read the leader's log."),
-    "study": Cure("Mend the file that studies.first names. {node} tries again by itself.", CHECK),
+    "signing": Remedy("Until then one node fewer may fail. If this lasts, start an election.", "p2pfl-node resign"),
+    "validation": Remedy("If too few members sign, they elect another leader. If this repeats, read the leader's log."),
+    "study": Remedy("Mend the file that studies.first names. {node} tries again by itself.", CHECK),
 }
 """For each part of a node that reports faults. A cure has no sentence if the fault itself says what to do."""
-LOG = Cure("The log of {node} says more.", "", READ_LOG)
+LOG = Remedy("The log of {node} says more.", "", READ_LOG)
 
 
-def of_machine(status: Status, node: NodeName, cure: Cure) -> str:
+def of_machine(status: Status, node: NodeName, cure: Remedy) -> str:
     """Return the cure's command for a node. A node that hasn't said how it runs is assumed to run like this one."""
     known = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
     is_service = next((said for said in known if said is not None), False)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.operator.views import ProblemView, QualityView, Status, StudyView
-from appliance.words.measures import ACCURACY, LOSS, Measure, by_chance
+from appliance.words.measures import ACCURACY, LOSS, MetricSpec, by_chance
 from appliance.words.models import Gain, MetricName, Metrics
 from appliance.words.sites import REASONS, REFUSED, any_of, listed, still_training
 
@@ -111,7 +111,7 @@ def _progress(status: Status) -> str:
         return "No trained model is judged yet."
     if best is None or best.version == judged.version:
         return f"Version {judged.version} is the best so far."
-    measure = Measure(status.watch, status.better)
+    measure = MetricSpec(status.watch, status.better)
     was, present = measure.value_of(best.metrics), measure.value_of(judged.metrics)
     if was is None or present is None:
         return f"Version {best.version} is the best so far."
@@ -127,7 +127,7 @@ def quality(status: Status) -> QualityView | None:
     if status.judged is None:
         return None
     metrics = status.judged.metrics
-    measure = judged_by(metrics, Measure(status.watch, status.better))
+    measure = judged_by(metrics, MetricSpec(status.watch, status.better))
     also = "" if metrics.f1 is None or measure.name == "f1" else f"F1 {percent(metrics.f1)}; "
     if measure.name == "loss" and metrics.usual is not None:
         also += f"{percent(metrics.accuracy)} right answers ({percent(metrics.usual)} have the most common one); "
@@ -142,7 +142,7 @@ def quality(status: Status) -> QualityView | None:
 def _here(status: Status, noise: str) -> str:
     if status.here is None or status.judged is None:
         return ""
-    watched, metrics = Measure(status.watch, status.better), status.here.metrics
+    watched, metrics = MetricSpec(status.watch, status.better), status.here.metrics
     measure = judged_by(metrics, watched)  # without rows of some class, a site lacks some metrics
     of = "" if measure == judged_by(status.judged.metrics, watched) else f"{named(measure.name)}: "
     version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
@@ -151,7 +151,7 @@ def _here(status: Status, noise: str) -> str:
     return here + (noise if status.here.gain is None else _gain(status.here.gain, measure))
 
 
-def _gain(gain: Gain, measure: Measure) -> str:
+def _gain(gain: Gain, measure: MetricSpec) -> str:
     """Return whether joining the cluster pays for this site, if its held-out rows can tell."""
     if gain.why:
         return f"; it has no model of its own: {gain.why}"
@@ -161,7 +161,7 @@ def _gain(gain: Gain, measure: Measure) -> str:
     return f"; {figures}: {worth[gain.pays]}"
 
 
-def judged_by(metrics: Metrics, watched: Measure) -> Measure:
+def judged_by(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
     """Return the watched measure; if the metrics lack it, the accuracy or the loss."""
     if watched.value_of(metrics) is not None:
         return watched
@@ -173,7 +173,7 @@ def named(metric: MetricName) -> str:
     return _NAMES.get(metric, metric)
 
 
-def said(measure: Measure, value: float) -> str:
+def said(measure: MetricSpec, value: float) -> str:
     """Return a value as text, such as "95.9 %", or "0.3104" for a loss."""
     if measure.is_share:
         return percent(value)
@@ -184,11 +184,11 @@ def in_short(study: StudyView) -> str:
     """Return the watched metric of a study's newest judged model, such as "AUROC: 95.9 %"; empty before the first."""
     if study.metrics is None:
         return ""
-    measure = judged_by(study.metrics, Measure(study.watch, study.better))
+    measure = judged_by(study.metrics, MetricSpec(study.watch, study.better))
     return f"{named(measure.name)}: {_figure(measure, study.metrics)}"
 
 
-def _figure(measure: Measure, metrics: Metrics) -> str:
+def _figure(measure: MetricSpec, metrics: Metrics) -> str:
     value = measure.value_of(metrics)
     return "" if value is None else said(measure, value)
 

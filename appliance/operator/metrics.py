@@ -11,13 +11,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from appliance.operator.machines import clocks
-from appliance.operator.operated import Operated
+from appliance.operator.operated import NodeBackend
 from appliance.operator.views import StudyStanding
 from appliance.operator.votes import votes
 
 
 class _NodeCollector(Collector):
-    def __init__(self, node: Operated, state: Path) -> None:
+    def __init__(self, node: NodeBackend, state: Path) -> None:
         self._node = node
         self._status = node.status()
         self._state = state
@@ -114,7 +114,7 @@ def _counters(name: str, text: str, label: str, values: Mapping[str, int]) -> Me
     return family
 
 
-def exposition(node: Operated, state: Path) -> bytes:
+def exposition(node: NodeBackend, state: Path) -> bytes:
     """Return the metrics in Prometheus' text format.
 
     Args:

@@ -8,7 +8,7 @@ from appliance.words.requests import Request
 from appliance.words.studies import Study
 
 
-class Operated(Protocol):
+class NodeBackend(Protocol):
     """A node. Methods that may wait are coroutines."""
 
     def status(self) -> Status:

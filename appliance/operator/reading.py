@@ -8,11 +8,11 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from appliance.operator.console import console
 from appliance.operator.metrics import exposition
-from appliance.operator.subject import Subject
+from appliance.operator.subject import BackendSlot
 from appliance.words.errors import OperatorError
 
 
-def reading(subject: Subject, state: Path) -> list[web.RouteDef]:
+def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the routes that only read."""
 
     async def status(_: web.Request) -> web.Response:
@@ -48,7 +48,7 @@ def reading(subject: Subject, state: Path) -> list[web.RouteDef]:
     ]
 
 
-def monitoring(subject: Subject, state: Path) -> list[web.RouteDef]:
+def monitoring(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the routes for programs that watch nodes."""
 
     async def healthz(_: web.Request) -> web.Response:

@@ -17,7 +17,7 @@ from appliance.http.listening import served, tcp_listener, unix_listener
 from appliance.operator.acting import acting
 from appliance.operator.permission import NAME
 from appliance.operator.reading import monitoring, reading
-from appliance.operator.subject import Subject
+from appliance.operator.subject import BackendSlot
 from appliance.words.settings import Operator
 
 LOOPBACK = "127.0.0.1"
@@ -26,7 +26,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @contextlib.asynccontextmanager
-async def operator_api(settings: Operator, state: Path) -> AsyncIterator[Subject]:
+async def operator_api(settings: Operator, state: Path) -> AsyncIterator[BackendSlot]:
     """Serve the API as long as the context lasts; yield the subject, which the caller gives a node.
 
     Args:
@@ -36,7 +36,7 @@ async def operator_api(settings: Operator, state: Path) -> AsyncIterator[Subject
         OperatorError: a listener can't be opened.
         OSError: the socket can't be made in the state folder.
     """
-    subject = Subject()
+    subject = BackendSlot()
     readable, changing = reading(subject, state), acting(subject)
     async with contextlib.AsyncExitStack() as stack:
         listener = tcp_listener("operator.port", LOOPBACK, settings.port)

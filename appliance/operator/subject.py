@@ -5,25 +5,25 @@ from collections.abc import Iterator
 
 from aiohttp import web
 
-from appliance.operator.operated import Operated
+from appliance.operator.operated import NodeBackend
 
 
-class Subject:
+class BackendSlot:
     """The node that the API answers for, or why it does not run."""
 
     def __init__(self) -> None:
         self._reason = "the node is starting"
-        self._node: Operated | None = None
+        self._node: NodeBackend | None = None
 
     @property
-    def node(self) -> Operated:
+    def node(self) -> NodeBackend:
         """The node. Raises HTTPServiceUnavailable with the reason while the node does not run."""
         if self._node is None:
             raise web.HTTPServiceUnavailable(text=self._reason + "\n")
         return self._node
 
     @contextlib.contextmanager
-    def answered_by(self, node: Operated) -> Iterator[None]:
+    def answered_by(self, node: NodeBackend) -> Iterator[None]:
         """Answer for this node as long as the context lasts."""
         self._node = node
         try:

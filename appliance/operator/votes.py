@@ -8,7 +8,7 @@ from appliance.words.ids import NodeName
 from appliance.words.quorum import quorum
 
 
-class Votes(NamedTuple):
+class QuorumCount(NamedTuple):
     """Numbers of voting nodes. A new node votes once it has caught up."""
 
     up: int
@@ -26,7 +26,7 @@ class Votes(NamedTuple):
         return self.up - self.needed
 
 
-def votes(status: Status) -> Votes:
+def votes(status: Status) -> QuorumCount:
     """Count the votes from a node's status."""
     up = [peer for peer, state in status.peers.items() if state == "up"]
-    return Votes.of(status.voters, [status.node, *up], status.liars)
+    return QuorumCount.of(status.voters, [status.node, *up], status.liars)

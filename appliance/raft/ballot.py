@@ -1,11 +1,11 @@
 """To whom a node gives its vote (paper, 5.2 and 5.4.1), and whom it lets stand (thesis, 9.6)."""
 
-from appliance.raft.candidacy import Favourite
+from appliance.raft.candidacy import PreVoteGrant
 from appliance.raft.chain import BEGINNING
 from appliance.raft.durable import HardState
-from appliance.raft.evidence import Evidence
+from appliance.raft.evidence import CertifiedState
 from appliance.raft.log import Log
-from appliance.raft.messages import Claim, Proof, RequestVote
+from appliance.raft.messages import QuorumCertificate, RequestVote, Vote
 from appliance.words.ids import Monotonic, NodeName, Term
 from appliance.words.settings import Consensus
 
@@ -34,8 +34,8 @@ class Ballot:
         node: NodeName,
         state: HardState,
         log: Log,
-        evidence: Evidence,
-        favourite: Favourite,
+        evidence: CertifiedState,
+        favourite: PreVoteGrant,
         settings: Consensus,
     ) -> None:
         self.term, self.voted_for = state.term, state.voted_for
@@ -50,7 +50,7 @@ class Ballot:
 
     # --- the term -----------------------------------------------------------------------------------------------------
 
-    def enter(self, term: Term, risen: Proof | None) -> None:
+    def enter(self, term: Term, risen: QuorumCertificate | None) -> None:
         """Move to a term, if it is a later one, or if it is certified and replaces a term of version 0.1."""
         if term > self.term:
             self.term, self.voted_for, self.risen = term, None, risen
@@ -58,7 +58,7 @@ class Ballot:
             # It may have voted in that term before, so its vote there counts as spent.
             self.term, self.voted_for, self.risen = term, self._node, risen
 
-    def rise(self, proof: Proof) -> bool:
+    def rise(self, proof: QuorumCertificate) -> bool:
         """Move to another term if a quorum has let somebody stand in it, or has voted in it; say whether it has."""
         claim = proof.claim
         is_news = claim.term > self.term or self._may_return_to(claim.term)
@@ -165,5 +165,5 @@ class Ballot:
         return request.mark.end > mine.end and is_shown and self._voters.check(request.proof) is not None
 
     def _has_won_trial(self, candidate: NodeName, request: RequestVote) -> bool:
-        trial, risen = Claim("trial", request.members, request.mark, request.term, candidate), request.risen
+        trial, risen = Vote("trial", request.members, request.mark, request.term, candidate), request.risen
         return risen is not None and risen.claim == trial and self._voters.check(risen) is not None

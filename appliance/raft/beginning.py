@@ -4,11 +4,11 @@ To the log of that node comes one more entry, which says that this node is the o
 A snapshot then takes the place of all entries. So no signature of the old cluster leads anywhere in the new one.
 """
 
-from appliance.raft.durable import HardState, Roll
+from appliance.raft.durable import HardState, VoterHistory
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
-from appliance.raft.snapshot import Compaction, KeptLog
+from appliance.raft.snapshot import Compaction, PersistedLog
 from appliance.words.ids import Term
 
 TERMS = 1_000_000
@@ -19,7 +19,7 @@ new one follows an old leader, whoever the members are. And the terms of a linea
 """
 
 
-def known_log(state: HardState, kept: KeptLog) -> Log:
+def known_log(state: HardState, kept: PersistedLog) -> Log:
     """Return a node's log up to the last entry that may have been committed, with all of it committed.
 
     That is what is committed here, and what a quorum held (``Evidence``): it may be committed on nodes that are lost.
@@ -50,4 +50,4 @@ def as_beginning(log: Log, state: bytes) -> tuple[HardState, Compaction]:
     log.compact(log.commit, state, keep=0)
     compaction, _, _ = log.drain()
     assert compaction is not None  # noqa: S101 - it was compacted just now
-    return HardState(term=log.last_term, commit=log.commit, roll=Roll(log.membership)), compaction
+    return HardState(term=log.last_term, commit=log.commit, roll=VoterHistory(log.membership)), compaction

@@ -1,14 +1,14 @@
 """What members sign about a leader's log, until it proves something."""
 
 from appliance.raft.log import Log
-from appliance.raft.messages import Claim, Index, Mark, Proof, Signature
+from appliance.raft.messages import Index, LogPoint, QuorumCertificate, Signature, Vote
 from appliance.raft.proof import SigningKeys, content_of
 from appliance.raft.voters import Voters
 from appliance.words.errors import RemoteError
 from appliance.words.ids import NodeName, Term
 
 
-class Collector:
+class VoteCollector:
     """The signatures of one term, and the place in the log for which all are to sign.
 
     Attributes:
@@ -19,16 +19,16 @@ class Collector:
 
     def __init__(self, *, node: NodeName, term: Term, log: Log, voters: Voters, keys: SigningKeys) -> None:
         self.wanted: Index = 0
-        self.proofs: dict[str, Proof] = {}
+        self.proofs: dict[str, QuorumCertificate] = {}
         self._node = node
         self._term = term
         self._log = log
         self._voters = voters
         self._keys = keys
-        self._signatures: dict[Claim, dict[NodeName, Signature]] = {}
+        self._signatures: dict[Vote, dict[NodeName, Signature]] = {}
 
     @property
-    def mark(self) -> Mark:
+    def mark(self) -> LogPoint:
         """The mark of the place for which signatures are collected."""
         mark = self._log.mark_at(self.wanted)
         assert mark is not None  # noqa: S101 - it is not committed yet, or was just now
@@ -43,7 +43,7 @@ class Collector:
         self.wanted = self._log.last_index
         return True
 
-    def take(self, name: NodeName, claim: Claim, signature: Signature) -> Proof | None:
+    def take(self, name: NodeName, claim: Vote, signature: Signature) -> QuorumCertificate | None:
         """Take in what a member signs; return the proof if that is news, and enough have signed.
 
         Only entries of this term are counted (figure 8). Raises RemoteError if the signature is not the member's.
@@ -60,9 +60,13 @@ class Collector:
             raise RemoteError("a signature that is not the sender's")
         found = self._signatures.setdefault(claim, {})
         found[name] = signature
-        return Proof(claim, dict(found)) if len(found) >= voters.quorum_for(log.membership_at(mark.index)) else None
+        return (
+            QuorumCertificate(claim, dict(found))
+            if len(found) >= voters.quorum_for(log.membership_at(mark.index))
+            else None
+        )
 
-    def keep(self, proof: Proof) -> None:
+    def keep(self, proof: QuorumCertificate) -> None:
         """Keep a proof, and drop the signatures that it makes needless."""
         kind, upto = proof.claim.kind, proof.claim.mark.index
         self.proofs[kind] = proof

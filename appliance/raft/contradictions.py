@@ -4,7 +4,7 @@ from collections import OrderedDict
 from collections.abc import Set
 from dataclasses import dataclass
 
-from appliance.raft.messages import Claim, Proof
+from appliance.raft.messages import QuorumCertificate, Vote
 from appliance.raft.voters import Voters
 from appliance.words.ids import NodeName
 
@@ -13,15 +13,15 @@ REMEMBERED = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Contradiction:
+class Equivocation:
     """Two proofs, and the members that signed both."""
 
-    first: Proof
-    second: Proof
+    first: QuorumCertificate
+    second: QuorumCertificate
     nodes: Set[NodeName]
 
 
-class Contradictions:
+class EquivocationDetector:
     """Compares each proof that comes with those that this node had before.
 
     An honest member votes for one node in a term, and holds one history at one place.
@@ -32,10 +32,10 @@ class Contradictions:
 
     def __init__(self, voters: Voters) -> None:
         self._voters = voters
-        self._known: OrderedDict[tuple[int, ...], Proof] = OrderedDict()
-        self.found: list[Contradiction] = []
+        self._known: OrderedDict[tuple[int, ...], QuorumCertificate] = OrderedDict()
+        self.found: list[Equivocation] = []
 
-    def look(self, proof: Proof) -> None:
+    def look(self, proof: QuorumCertificate) -> None:
         """Compare a proof with a former one for the same place; check its signatures only if they differ."""
         place = _place(proof.claim)
         known = None if place is None else self._known.get(place)
@@ -43,9 +43,9 @@ class Contradictions:
             return
         if len(self.found) < REMEMBERED and (valid := self._voters.check(proof)) is not None:
             del self._known[place]  # once is enough
-            self.found.append(Contradiction(known, valid, known.signatures.keys() & valid.signatures.keys()))
+            self.found.append(Equivocation(known, valid, known.signatures.keys() & valid.signatures.keys()))
 
-    def remember(self, valid: Proof) -> None:
+    def remember(self, valid: QuorumCertificate) -> None:
         """Keep a proof whose signatures are all checked."""
         place = _place(valid.claim)
         if place is not None:
@@ -54,7 +54,7 @@ class Contradictions:
                 self._known.popitem(last=False)
 
 
-def _place(claim: Claim) -> tuple[int, ...] | None:
+def _place(claim: Vote) -> tuple[int, ...] | None:
     """Return where an honest member says one thing only; None if it may say several, as in a trial."""
     match claim.kind:
         case "vote":
@@ -64,5 +64,5 @@ def _place(claim: Claim) -> tuple[int, ...] | None:
     return None
 
 
-def _said(claim: Claim) -> object:
+def _said(claim: Vote) -> object:
     return claim.node if claim.kind == "vote" else claim.mark.chain

@@ -3,11 +3,11 @@
 from msgspec import field
 
 from appliance.raft.membership import Membership
-from appliance.raft.messages import End, Entry, Index, Proof, ProvenChange, Record
+from appliance.raft.messages import CertifiedConfigChange, End, Entry, Index, QuorumCertificate, Record
 from appliance.words.ids import NodeName, Term
 
 
-class Roll(Record, frozen=True):
+class VoterHistory(Record, frozen=True):
     """Who has voted, from the first voters that this node knew to the last.
 
     Attributes:
@@ -15,7 +15,7 @@ class Roll(Record, frozen=True):
     """
 
     first: Membership
-    changes: tuple[ProvenChange, ...] = ()
+    changes: tuple[CertifiedConfigChange, ...] = ()
 
 
 class HardState(Record, frozen=True):
@@ -32,9 +32,9 @@ class HardState(Record, frozen=True):
 
     term: Term = 0
     voted_for: NodeName | None = None
-    risen: Proof | None = None
+    risen: QuorumCertificate | None = None
     commit: Index = 0
-    proof: Proof | None = None
+    proof: QuorumCertificate | None = None
     entries: tuple[Entry, ...] = ()
-    roll: Roll | None = None
+    roll: VoterHistory | None = None
     signed: dict[NodeName, End] = field(default_factory=dict)

@@ -3,18 +3,18 @@
 from collections.abc import Iterable
 
 from appliance.raft.chain import BEGINNING, is_unchained
-from appliance.raft.contradictions import Contradictions
-from appliance.raft.durable import HardState, Roll
+from appliance.raft.contradictions import EquivocationDetector
+from appliance.raft.durable import HardState, VoterHistory
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
-from appliance.raft.memory import Memory
-from appliance.raft.messages import Hash, Index, Mark, Proof
+from appliance.raft.memory import AmnesiaDetector
+from appliance.raft.messages import Hash, Index, LogPoint, QuorumCertificate
 from appliance.raft.proof import SigningKeys
-from appliance.raft.stretch import Stretch
+from appliance.raft.stretch import CertifiedEntries
 from appliance.raft.voters import Voters
 
 
-class Evidence:
+class CertifiedState:
     """The latest proven mark, and who may sign.
 
     Args:
@@ -30,15 +30,15 @@ class Evidence:
         self._log = log
         is_new = log.membership_index == 0 and state.proof is None
         # Of version 0.1 the latest members counted, committed or not.
-        self.voters = Voters(state.roll or Roll(log.membership), keys, others if is_new else ())
-        self.contradictions = Contradictions(self.voters)
-        self.memory = Memory(state.signed)
+        self.voters = Voters(state.roll or VoterHistory(log.membership), keys, others if is_new else ())
+        self.contradictions = EquivocationDetector(self.voters)
+        self.memory = AmnesiaDetector(state.signed)
         self.proof, self.entries = state.proof, state.entries
-        self._sure: Proof | None = None
+        self._sure: QuorumCertificate | None = None
         self._shown: Index = 0
 
     @property
-    def mark(self) -> Mark:
+    def mark(self) -> LogPoint:
         """The latest proven mark."""
         return BEGINNING if self.proof is None else self.proof.claim.mark
 
@@ -73,14 +73,14 @@ class Evidence:
             index += 1
         return index
 
-    def may_sign(self, voters: Hash, mark: Mark) -> bool:
+    def may_sign(self, voters: Hash, mark: LogPoint) -> bool:
         """Say whether a correct member signs for a mark of its log, if the leader counts these voters."""
         if self._log.changes_of_voters(self._settled, mark.index):
             refused = self._unsigned_change
             return voters == self.voters.latest.key and (refused is None or mark.index < refused)
         return self.voters.find(voters) is not None
 
-    def take(self, proof: Proof) -> Proof | None:
+    def take(self, proof: QuorumCertificate) -> QuorumCertificate | None:
         """Check and keep a proof about a mark to which the log leads; return what is valid of it, if that is enough."""
         mark = proof.claim.mark
         valid = self.voters.check(proof, self._log.membership_at(mark.index))
@@ -88,7 +88,7 @@ class Evidence:
             self.keep(valid)
         return valid
 
-    def keep(self, valid: Proof) -> None:
+    def keep(self, valid: QuorumCertificate) -> None:
         """Remember a proof whose signatures are all checked."""
         mark = valid.claim.mark
         self.memory.learn(valid)
@@ -96,7 +96,7 @@ class Evidence:
         if mark.end > self.mark.end:
             self.proof, self.entries = valid, tuple(self._log.entries(self._log.commit + 1, mark.index))
 
-    def commit(self, proof: Proof) -> None:
+    def commit(self, proof: QuorumCertificate) -> None:
         """Commit what a quorum is sure of."""
         log, upto = self._log, proof.claim.mark.index
         if upto > log.commit:
@@ -110,7 +110,7 @@ class Evidence:
                 self.voters.add(log.change_at(changes[-1], proof))
         log.advance(upto)
 
-    def drain(self) -> Stretch | None:
+    def drain(self) -> CertifiedEntries | None:
         """Return what was committed since the last time, with its proof; the first time also what was before."""
         proof, self._sure = self._sure, None
         if proof is None or proof.claim.mark.index <= self._log.start:
@@ -118,4 +118,4 @@ class Evidence:
         before = self._log.mark_at(max(self._shown, self._log.start))
         assert before is not None  # noqa: S101 - it is committed, and not left out
         self._shown = proof.claim.mark.index
-        return Stretch(before, tuple(self._log.entries(before.index + 1, self._shown)), proof)
+        return CertifiedEntries(before, tuple(self._log.entries(before.index + 1, self._shown)), proof)

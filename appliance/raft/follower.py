@@ -14,7 +14,7 @@ were cut there, each answer would bring a message with as few entries as that an
 
 
 @dataclass(slots=True)
-class Follower:
+class FollowerProgress:
     """What the leader knows of one follower (paper, figure 2, "volatile state on leaders").
 
     Attributes:

@@ -1,7 +1,7 @@
 """Whom a node follows, and how long it protects that leader (thesis, 4.2.3)."""
 
 from appliance.raft.chain import BEGINNING
-from appliance.raft.messages import Claim
+from appliance.raft.messages import Vote
 from appliance.words.ids import Monotonic, NodeName, Term
 from appliance.words.settings import Consensus
 
@@ -51,7 +51,7 @@ class Lease:
             return False
         return term > self.term or (term == self.term and not self.holds(now))
 
-    def follow(self, leader: NodeName, vote: Claim, now: Monotonic) -> None:
+    def follow(self, leader: NodeName, vote: Vote, now: Monotonic) -> None:
         """Begin to follow a leader, for which a quorum has given this vote."""
         self.leader, self.term, self.base = leader, vote.term, vote.mark
         if (vote.term, leader) != self._followed:

@@ -6,7 +6,7 @@ A log goes back if somebody empties its folder, or restores an old copy of it. S
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from appliance.raft.messages import NOTHING, Alive, End, Index, Proof
+from appliance.raft.messages import NOTHING, End, Index, Ping, QuorumCertificate
 from appliance.words.ids import NodeName
 
 
@@ -19,7 +19,7 @@ class LostEntries:
     end: Index
 
 
-class Memory:
+class AmnesiaDetector:
     """How far each member knew the log to be proven, by the proofs that it has signed, and by its signs of life."""
 
     def __init__(self, signed: Mapping[NodeName, End]) -> None:
@@ -27,7 +27,7 @@ class Memory:
         self._starts: dict[NodeName, bytes] = {}
         self._doubted: dict[NodeName, tuple[End, End]] = {}
 
-    def learn(self, proof: Proof) -> None:
+    def learn(self, proof: QuorumCertificate) -> None:
         """Remember who has signed."""
         if proof.claim.kind == "sure":
             self._remember(proof.signatures, proof.claim.mark.end)
@@ -40,7 +40,7 @@ class Memory:
         """Say whether a node that knows this mark to be proven can still know all that it ever signed."""
         return proven >= self.signed.get(node, NOTHING)
 
-    def hear(self, node: NodeName, sign: Alive) -> None:
+    def hear(self, node: NodeName, sign: Ping) -> None:
         """Take in a sign of life. What a node knows when it starts must be as much as it ever knew."""
         if not self.is_sound(node, sign.proven) and sign.start != self._starts.get(node):
             self._doubted[node] = self.signed[node], sign.proven

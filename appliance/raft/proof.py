@@ -9,7 +9,7 @@ from typing import Protocol
 
 import msgspec
 
-from appliance.raft.messages import Claim, Proof, Signature
+from appliance.raft.messages import QuorumCertificate, Signature, Vote
 from appliance.words.ids import NodeName
 
 _encoder = msgspec.msgpack.Encoder()
@@ -25,16 +25,18 @@ class SigningKeys(Protocol):
         """Say whether a signature is that node's."""
 
 
-def content_of(claim: Claim) -> bytes:
+def content_of(claim: Vote) -> bytes:
     """Return what is signed. The shell puts its label and the cluster's name before it."""
     return _encoder.encode(claim)
 
 
-def checked(proof: Proof, voters: Collection[NodeName], needed: int, keys: SigningKeys) -> Proof | None:
+def checked(
+    proof: QuorumCertificate, voters: Collection[NodeName], needed: int, keys: SigningKeys
+) -> QuorumCertificate | None:
     """Return a proof with its valid signatures, or None if too few of these voters have signed."""
     found = {name: signature for name, signature in proof.signatures.items() if name in voters}
     if len(found) < needed:
         return None
     content = content_of(proof.claim)
     valid = {name: signature for name, signature in found.items() if keys.has_signed(name, content, signature)}
-    return Proof(proof.claim, valid) if len(valid) >= needed else None
+    return QuorumCertificate(proof.claim, valid) if len(valid) >= needed else None

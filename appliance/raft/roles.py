@@ -3,13 +3,13 @@
 import random
 
 from appliance.raft.ballot import Ballot
-from appliance.raft.candidacy import Candidacy, Favourite
+from appliance.raft.candidacy import Campaign, PreVoteGrant
 from appliance.raft.durable import HardState
-from appliance.raft.evidence import Evidence
-from appliance.raft.leadership import Leadership
+from appliance.raft.evidence import CertifiedState
+from appliance.raft.leadership import LeaderState
 from appliance.raft.lease import Lease
 from appliance.raft.log import Log
-from appliance.raft.messages import Proof, RequestVote, RequestVoteReply, TimeoutNow
+from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, TimeoutNow
 from appliance.raft.proof import SigningKeys, content_of
 from appliance.raft.proposal import Validate
 from appliance.raft.ready import Outbox, Role, RoleChange
@@ -32,7 +32,7 @@ class Roles:
         *,
         node: NodeName,
         log: Log,
-        evidence: Evidence,
+        evidence: CertifiedState,
         settings: Consensus,
         hard_state: HardState,
         random: random.Random,
@@ -50,13 +50,13 @@ class Roles:
         self._validate = validate
         self._out = out
         self._send = out.send
-        self._favourite = Favourite(node=node, log=log, settings=settings, now=now)
+        self._favourite = PreVoteGrant(node=node, log=log, settings=settings, now=now)
         self.ballot = Ballot(
             node=node, state=hard_state, log=log, evidence=evidence, favourite=self._favourite, settings=settings
         )
         self.lease = Lease(settings, now)
-        self.leadership: Leadership | None = None
-        self.candidacy: Candidacy | None = None
+        self.leadership: LeaderState | None = None
+        self.candidacy: Campaign | None = None
         self._transferred_in: Term = 0
         self._timeout = ElectionTimeout(node=node, log=log, settings=settings, random=random, now=now)
         self.restart_timeout = self._timeout.restart
@@ -161,7 +161,7 @@ class Roles:
         end, evidence, voters = self._log.last_mark, self._evidence, self._voters.latest
         term, risen = self.ballot.term + trial, self.ballot.risen
         request = RequestVote(term, trial, end.index, end.term, voters.key, evidence.mark, evidence.proof, risen)
-        candidacy = self.candidacy = Candidacy(
+        candidacy = self.candidacy = Campaign(
             self._node, request, voters, settings=self._settings, keys=self._keys, now=now
         )
         self.restart_timeout(now)
@@ -169,7 +169,7 @@ class Roles:
         self._ask_for_votes(candidacy, now)
         self._judge(candidacy, now)
 
-    def _ask_for_votes(self, candidacy: Candidacy, now: Monotonic) -> None:
+    def _ask_for_votes(self, candidacy: Campaign, now: Monotonic) -> None:
         for voter in candidacy.ask(now):
             self._send(voter, candidacy.request)
 
@@ -187,7 +187,7 @@ class Roles:
         self.candidacy.take(sender, reply, forgetful=forgetful)
         self._judge(self.candidacy, now)
 
-    def _judge(self, candidacy: Candidacy, now: Monotonic) -> None:
+    def _judge(self, candidacy: Campaign, now: Monotonic) -> None:
         if candidacy.outcome is ElectionOutcome.LOST:
             self._favourite.give_up()
             self.become_follower(now)
@@ -199,12 +199,12 @@ class Roles:
         elif candidacy.outcome is ElectionOutcome.WON:
             self._become_leader(candidacy.votes, now)
 
-    def _become_leader(self, votes: Proof, now: Monotonic) -> None:
+    def _become_leader(self, votes: QuorumCertificate, now: Monotonic) -> None:
         self.candidacy = None
         self._evidence.cut_log()
         self.lease.leader, self.lease.term = self._node, self.ballot.term
         self._favourite.elected()
-        self.leadership = Leadership(
+        self.leadership = LeaderState(
             node=self._node,
             term=self.ballot.term,
             log=self._log,
@@ -248,7 +248,7 @@ class Roles:
 
     # --- following others ---------------------------------------------------------------------------------------------
 
-    def on_trial(self, proof: Proof, now: Monotonic) -> None:
+    def on_trial(self, proof: QuorumCertificate, now: Monotonic) -> None:
         """Move to the term in which a quorum lets somebody stand; a leader that has its quorum transfers leadership.
 
         Whoever entered that term can sign again only after an election. A leader starts one transfer a term for this,
@@ -261,7 +261,7 @@ class Roles:
             if is_certified and self.leadership.transfer(now, None):
                 self._transferred_in = self.term
 
-    def on_votes(self, sender: NodeName, proof: Proof, now: Monotonic) -> bool:
+    def on_votes(self, sender: NodeName, proof: QuorumCertificate, now: Monotonic) -> bool:
         """Follow the sender if it shows the votes of a quorum, in any term that is not past; say whether it does.
 
         A node follows nobody else.

@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 
 from appliance.raft.chain import along, following
-from appliance.raft.durable import Roll
+from appliance.raft.durable import VoterHistory
 from appliance.raft.membership import Membership, membership_of
-from appliance.raft.messages import Hash, Index, Proof, ProvenChange
+from appliance.raft.messages import CertifiedConfigChange, Hash, Index, QuorumCertificate
 from appliance.raft.proof import SigningKeys, checked
 from appliance.words.errors import RemoteError
 
@@ -18,7 +18,7 @@ class Voters:
             proof that it sees says which.
     """
 
-    def __init__(self, roll: Roll, keys: SigningKeys, others: Iterable[Membership] = ()) -> None:
+    def __init__(self, roll: VoterHistory, keys: SigningKeys, others: Iterable[Membership] = ()) -> None:
         self._keys = keys
         self._others = tuple(others)
         self.roll = roll
@@ -34,11 +34,11 @@ class Voters:
         """Where they stand in the log; 0 if they are the first."""
         return self.roll.changes[-1].entry.index if self.roll.changes else 0
 
-    def changes_after(self, index: Index) -> list[ProvenChange]:
+    def changes_after(self, index: Index) -> list[CertifiedConfigChange]:
         """Return what takes a node from the voters that it knows to the latest."""
         return [change for change in self.roll.changes if change.entry.index > index]
 
-    def changes_since(self, key: Hash) -> list[ProvenChange]:
+    def changes_since(self, key: Hash) -> list[CertifiedConfigChange]:
         """Return the same for a node that knows the voters of this key; nothing if there never were such."""
         keys = [self.roll.first.key, *(membership_of(change.entry).key for change in self.roll.changes)]
         return list(self.roll.changes[len(keys) - 1 - keys[::-1].index(key) :]) if key in keys else []
@@ -56,7 +56,7 @@ class Voters:
         """Say whether this new node was told of other voters, and can't judge what those of this key sign."""
         return bool(self._others) and all(each.key != key for each in (self.latest, *self._others))
 
-    def check(self, proof: Proof, latest: Membership | None = None) -> Proof | None:
+    def check(self, proof: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
         """Return what is valid of a proof; None if this node can't tell that a quorum has signed.
 
         ``latest``: see ``Membership.quorum_for``.
@@ -74,14 +74,14 @@ class Voters:
 
     def begin_with(self, first: Membership) -> None:
         """Take others for the first voters."""
-        self.roll, self._members, self._others = Roll(first), [first], ()
+        self.roll, self._members, self._others = VoterHistory(first), [first], ()
 
-    def add(self, change: ProvenChange) -> None:
+    def add(self, change: CertifiedConfigChange) -> None:
         """Take in a change that this node knows to be committed."""
-        self.roll, self._others = Roll(self.roll.first, (*self.roll.changes, change)), ()
+        self.roll, self._others = VoterHistory(self.roll.first, (*self.roll.changes, change)), ()
         self._members = [self.latest, membership_of(change.entry)]
 
-    def learn(self, change: ProvenChange) -> None:
+    def learn(self, change: CertifiedConfigChange) -> None:
         """Take in a change that somebody shows. Raises RemoteError if no correct quorum can have committed it."""
         if change.entry.kind != "members":
             raise RemoteError("a change of the members whose entry is of another kind")

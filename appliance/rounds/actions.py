@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
-from appliance.words.messages import Finished, LeaderStatement, Participation, Stored
-from appliance.words.models import GlobalModel, LockedSum, RoundKind, WallTime
+from appliance.words.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
+from appliance.words.models import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.words.requests import Change
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class WaitReason:
     """What a node waits for: every wait has a reason, a since and a bound.
 
     Attributes:
@@ -23,7 +23,7 @@ class Waiting:
     until: Monotonic | None
 
 
-class ForExchange:
+class ExchangeAction:
     """What only one exchange asks for (``appliance.exchange``)."""
 
 
@@ -38,7 +38,7 @@ class MakeLeaderKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class BroadcastStatement:
     """Sign a statement and send it to ``to`` (None: to all nodes, this one too).
 
     ``with_body``: for a proposed model, its bytes go along, sealed under the round key.
@@ -67,7 +67,7 @@ class Aggregate:
 
 
 @dataclass(frozen=True, slots=True)
-class BringBack:
+class RestoreModel:
     """Make sure that a model's bytes, which were here before, are whole and durable; answer with ``aggregated``."""
 
     term: Term
@@ -86,7 +86,7 @@ class Propose:
 class ProposeSum:
     """Propose a locked sum to consensus; a refusal is answered in the same way."""
 
-    locked: LockedSum
+    locked: MaskedSum
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class HandOver:
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchModel:
     """Seal a request for a model's bytes to the leader and send it; answer with ``Participant.model_stored``."""
 
     digest: Digest
@@ -113,12 +113,12 @@ class StoreProposed:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendToLeader:
     """Tell the leader, in the open: the model's bytes are durable here; this node can, or can't, take part; its update
     is finished."""
 
     to: NodeName
-    message: Stored | Participation | Finished
+    message: ModelStoredAck | Participation | UpdateReady
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class PauseTraining:
 
 
 @dataclass(frozen=True, slots=True)
-class Forget:
+class DiscardUpdate:
     """Remove the kept update: its round is committed. To be done before a later ``Train`` is begun.
 
     Attributes:
@@ -159,7 +159,7 @@ class Forget:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class SubmitRequest:
     """Ask the leader, which may be this node, to commit a change. ``id``: the same if it is asked again."""
 
     id: RequestId
@@ -174,7 +174,7 @@ class RemoveModels:
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class LogMessage:
     """Something worth a line in the log.
 
     Attributes:
@@ -187,8 +187,10 @@ class Note:
     at: WallTime | None = None
 
 
-LeadingAction = MakeLeaderKey | Say | ObtainModel | Aggregate | BringBack | Propose | ProposeSum | HandOver
-ParticipatingAction = Fetch | StoreProposed | Tell | Train | StopTraining | PauseTraining | Forget
-AggregatorAction = LeadingAction | ForExchange | Note
-ParticipantAction = ParticipatingAction | ForExchange | Note
-Action = LeadingAction | ForExchange | ParticipatingAction | Ask | RemoveModels | Note
+LeadingAction = (
+    MakeLeaderKey | BroadcastStatement | ObtainModel | Aggregate | RestoreModel | Propose | ProposeSum | HandOver
+)
+ParticipatingAction = FetchModel | StoreProposed | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
+AggregatorAction = LeadingAction | ExchangeAction | LogMessage
+ParticipantAction = ParticipatingAction | ExchangeAction | LogMessage
+Action = LeadingAction | ExchangeAction | ParticipatingAction | SubmitRequest | RemoveModels | LogMessage

@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 
 from appliance.words.ids import Digest, NodeName, Round
-from appliance.words.models import GlobalModel, LockedSum, Metrics, RoundKind
+from appliance.words.models import GlobalModel, MaskedSum, Metrics, RoundKind
 from appliance.words.studies import FirstModel, Study
 
 
 @dataclass(frozen=True, slots=True)
-class Agenda:
+class RoundPlan:
     """What the aggregator works on. It changes with each commit.
 
     Attributes:
@@ -29,7 +29,7 @@ class Agenda:
     round: Round
     kind: RoundKind = "train"
     maker: NodeName = ""
-    locked: LockedSum | None = None
+    locked: MaskedSum | None = None
     refused: frozenset[NodeName] = frozenset()
     judged: Metrics | None = None
     sites: tuple[NodeName, ...] | None = None

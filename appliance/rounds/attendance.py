@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field
 
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.words.ids import Monotonic, NodeName, Round
-from appliance.words.messages import Finished, Participation
+from appliance.words.messages import Participation, UpdateReady
 from appliance.words.sites import Absence
 
 
@@ -21,7 +21,7 @@ class Attendance:
         epsilon: how much the study has told of a site's rows: the largest that a site reports.
     """
 
-    agenda: Agenda
+    agenda: RoundPlan
     opened_at: Monotonic
     deadline: Monotonic
     missed: int = 0
@@ -35,14 +35,14 @@ class Attendance:
         """Its number."""
         return self.agenda.round
 
-    def hear(self, member: NodeName, message: Participation | Finished) -> None:
+    def hear(self, member: NodeName, message: Participation | UpdateReady) -> None:
         """Take in how a member stands in this round."""
         match message:
             case Participation(absence=why):
                 self.heard.add(member)
                 self.absent.pop(member, None)
                 self.absent |= {member: why} if why else {}
-            case Finished(epsilon=epsilon):
+            case UpdateReady(epsilon=epsilon):
                 self.finished.add(member)
                 # No correct site exceeds the budget, and a committed sum has the epsilon of its cohort.
                 if self.agenda.locked is None:

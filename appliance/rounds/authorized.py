@@ -10,7 +10,7 @@ from appliance.words.requests import AddMember, AuthorizeRollback, Promote
 MAX_ADDITIONS = 100
 
 
-class Authorized(Struct, forbid_unknown_fields=True):
+class AuthorizedRequests(Struct, forbid_unknown_fields=True):
     """Part of the replicated state.
 
     Attributes:
@@ -23,8 +23,8 @@ class Authorized(Struct, forbid_unknown_fields=True):
     promotions: list[NodeName] = []
     rollbacks: dict[NodeName, AuthorizeRollback] = {}
 
-    def copy(self) -> "Authorized":
-        return Authorized(dict(self.additions), list(self.promotions), dict(self.rollbacks))
+    def copy(self) -> "AuthorizedRequests":
+        return AuthorizedRequests(dict(self.additions), list(self.promotions), dict(self.rollbacks))
 
     def add(self, by: NodeName, request: AddMember | Promote | AuthorizeRollback) -> None:
         match request:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from appliance.words.ids import Digest, NodeName, Version
-from appliance.words.measures import LOSS, Measure, by_chance
+from appliance.words.measures import LOSS, MetricSpec, by_chance
 from appliance.words.models import Metrics
 
 OTHER_ROWS = 0.1
@@ -27,7 +27,7 @@ RECENT = 9
 MOST_GROUPS = 16
 
 
-class Judged(Struct, frozen=True):
+class EvaluatedModel(Struct, frozen=True):
     """A model, and how good it is.
 
     Attributes:
@@ -41,7 +41,7 @@ class Judged(Struct, frozen=True):
     absent: frozenset[NodeName] | None = None
     members: int = 1
 
-    def has_rows_of(self, other: "Judged") -> bool:
+    def has_rows_of(self, other: "EvaluatedModel") -> bool:
         """Tell whether both were judged on much the same rows."""
         fewer, more = sorted((self.metrics.samples, other.metrics.samples))
         moved = 0.0
@@ -59,12 +59,12 @@ class _Race:
         varies: whether two models had different values.
     """
 
-    measure: Measure
-    best: Judged | None = None
+    measure: MetricSpec
+    best: EvaluatedModel | None = None
     since: int = 0
     varies: bool = False
 
-    def take(self, judged: Judged) -> None:
+    def take(self, judged: EvaluatedModel) -> None:
         value = self.measure.value_of(judged.metrics)
         if value is None:
             return
@@ -86,13 +86,13 @@ class _Rows:
         began: how good the model was with which the study began.
     """
 
-    example: Judged
+    example: EvaluatedModel
     watched: _Race
     by_loss: _Race = field(default_factory=lambda: _Race(LOSS))
     beats_guessing: bool = False
     began: Metrics | None = None
 
-    def take(self, judged: Judged) -> None:
+    def take(self, judged: EvaluatedModel) -> None:
         self.watched.take(judged)
         self.by_loss.take(judged)
         metrics = judged.metrics
@@ -111,10 +111,10 @@ class _Rows:
         return self.watched if self.watched.varies or not self.by_loss.varies else self.by_loss
 
 
-class Best:
+class BestModelTracker:
     """Takes in each judgement of a study's models, in their order."""
 
-    def __init__(self, watch: Measure) -> None:
+    def __init__(self, watch: MetricSpec) -> None:
         self._watch = watch
         self._begin()
 
@@ -122,7 +122,7 @@ class Best:
         self._groups: list[_Rows] = []
         self._recent: deque[int] = deque(maxlen=RECENT)
         self._usual = 0
-        self._known: dict[Digest, tuple[Judged, bool]] = {}
+        self._known: dict[Digest, tuple[EvaluatedModel, bool]] = {}
         self._returned: set[Digest] = set()
 
     @property
@@ -130,12 +130,12 @@ class Best:
         return self._groups[self._usual].race if self._groups else _Race(self._watch)
 
     @property
-    def measure(self) -> Measure:
+    def measure(self) -> MetricSpec:
         """The measure that compares the models now."""
         return self._race.measure
 
     @property
-    def judged(self) -> Judged | None:
+    def judged(self) -> EvaluatedModel | None:
         """The best model; None before one is judged that somebody has trained."""
         return self._race.best
 
@@ -149,7 +149,7 @@ class Best:
         found = self._known.get(digest)
         return None if found is None else found[0].metrics
 
-    def take(self, judged: Judged, *, is_trained: bool) -> None:
+    def take(self, judged: EvaluatedModel, *, is_trained: bool) -> None:
         """A model was judged. ``is_trained``: it is not the one with which the study began."""
         place = next((place for place, rows in enumerate(self._groups) if judged.has_rows_of(rows.example)), None)
         if place is None:
@@ -191,7 +191,7 @@ class Best:
         if known is not None:
             self.take(known[0], is_trained=known[1])
 
-    def fallen(self, head: Judged, most_drop: float) -> str:
+    def fallen(self, head: EvaluatedModel, most_drop: float) -> str:
         """Say why the cluster should go back from its newest model to the best one; nothing if it should not.
 
         Not twice to the same model, and not while the loss is lower than the best one's.

@@ -7,18 +7,18 @@ from typing import Literal
 import msgspec
 
 from appliance.rounds.attendance import Attendance
-from appliance.rounds.best import Judged
-from appliance.rounds.gathering import Gathering
+from appliance.rounds.best import EvaluatedModel
+from appliance.rounds.gathering import UpdateCollector
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
-from appliance.words.messages import Finished, Participation, Proposed, Stored
-from appliance.words.models import GlobalModel, LockedSum, Metrics, SampleTotal
+from appliance.words.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
+from appliance.words.models import GlobalModel, MaskedSum, Metrics, SampleTotal
 from appliance.words.sites import Absence, listed
 
-InTheOpen = Stored | Participation | Finished
+InTheOpen = ModelStoredAck | Participation | UpdateReady
 """What a member tells the leader of a round, under its own name: nothing that says which update is whose."""
 
 
-class Phase(Enum):
+class AggregatorPhase(Enum):
     """What the aggregator does; each value is how ``status`` says it."""
 
     INACTIVE = "inactive"
@@ -32,7 +32,7 @@ class Phase(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class AggregationResult:
     """A proposed model that the aggregator's thread made durable.
 
     Attributes:
@@ -46,7 +46,7 @@ class Made:
 
 
 @dataclass(frozen=True, slots=True)
-class WayBack:
+class RollbackTarget:
     """An earlier model from which the cluster should go on, and why; ``request``: the id of an operator's request."""
 
     model: GlobalModel
@@ -55,7 +55,7 @@ class WayBack:
 
 
 @dataclass(slots=True)
-class Collected(Attendance):
+class RoundState(Attendance):
     """The round under way, from its opening to its commit.
 
     Attributes:
@@ -69,13 +69,13 @@ class Collected(Attendance):
         samples: of all updates in an opened sum.
     """
 
-    updates: Gathering | None = None
+    updates: UpdateCollector | None = None
     digest: Digest = ""
     stored_by: set[NodeName] = field(default_factory=set)
     members: int = 0
     missing: dict[NodeName, Absence] = field(default_factory=dict)
     judged: Metrics | None = None
-    back: WayBack | None = None
+    back: RollbackTarget | None = None
     samples: SampleTotal = 0
 
     @property
@@ -99,13 +99,13 @@ class Collected(Attendance):
         return 0 if self.updates is None else self.updates.answered
 
     @property
-    def judged_head(self) -> Judged | None:
+    def judged_head(self) -> EvaluatedModel | None:
         """How good the round's base is, if any site has told."""
         head, locked = self.agenda.head, self.agenda.locked
         if head is None or self.judged is None:
             return None
         absent, members = (self.missing, self.members) if locked is None else (locked.absent, locked.voters)
-        return Judged(head.version, head.digest, self.judged, frozenset(absent), members)
+        return EvaluatedModel(head.version, head.digest, self.judged, frozenset(absent), members)
 
     @property
     def progress(self) -> str:
@@ -140,20 +140,20 @@ class Collected(Attendance):
         head = self.agenda.head
         return 0 if head is None else head.version + (0 if self.is_tally else 1)
 
-    def as_proposed(self, cluster: str, leader: NodeName, term: Term) -> Proposed:
+    def as_proposed(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
         """Return the leader's statement about the proposed model."""
         kind: Literal["model", "sum", "opened", "earlier"] = "model"
         if self.back is not None or (self.updates is None and self.agenda.locked is None):
             kind = "earlier"
         elif self.agenda.is_summed:
             kind = "sum" if self.makes_lock else "opened"
-        return Proposed(cluster, leader, term, self.round, self.version, self.digest, kind)
+        return ModelProposal(cluster, leader, term, self.round, self.version, self.digest, kind)
 
-    def as_locked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> LockedSum:
+    def as_locked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
         """Return what is committed before anybody can read the sum."""
         roster = None if self.updates is None else self.updates.roster
         assert roster is not None  # noqa: S101 - a sum came of it
-        return LockedSum(
+        return MaskedSum(
             study=roster.study,
             round=roster.round,
             term=term,
@@ -201,7 +201,7 @@ class Collected(Attendance):
         return model if locked is None else _of_sum(model, locked, self.samples)
 
 
-def _of_sum(model: GlobalModel, locked: LockedSum, samples: SampleTotal) -> GlobalModel:
+def _of_sum(model: GlobalModel, locked: MaskedSum, samples: SampleTotal) -> GlobalModel:
     """Return the entry for what came of a committed sum, whoever led when the updates were collected."""
     return msgspec.structs.replace(
         model,

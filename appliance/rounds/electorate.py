@@ -13,7 +13,7 @@ STUCK_S = 15.0
 sooner. A failed training is tried again before."""
 
 
-class Electorate:
+class RoundMembers:
     """The voting members, as the leader sees them.
 
     Attributes:

@@ -6,13 +6,13 @@ from enum import Enum, auto
 from typing import Protocol
 
 from appliance.rounds.actions import AggregatorAction
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.attendance import Attendance
-from appliance.rounds.electorate import Electorate
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.electorate import RoundMembers
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic, NodeName, Term
-from appliance.words.locked_sums import Roster
-from appliance.words.messages import SealedTerms
+from appliance.words.locked_sums import Cohort
+from appliance.words.messages import SealingParameters
 from appliance.words.models import SampleTotal
 from appliance.words.sites import Absence
 
@@ -21,7 +21,7 @@ LAST_CALL_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Chair:
+class LeaderContext:
     """The leader of a term, who gathers the updates.
 
     Attributes:
@@ -31,12 +31,12 @@ class Chair:
     cluster: str
     node: NodeName
     term: Term
-    electorate: Electorate
-    transfer: Transfer
+    electorate: RoundMembers
+    transfer: TransferTimeEstimate
     attempts: Iterator[int]
 
 
-class Event:
+class CollectorEvent:
     """An event that only one exchange knows."""
 
     def unwanted(self) -> list[AggregatorAction]:
@@ -44,7 +44,7 @@ class Event:
         return []
 
 
-class Outcome(Enum):
+class CollectionOutcome(Enum):
     """How far the updates of an open round are."""
 
     WAITING = auto()
@@ -54,19 +54,19 @@ class Outcome(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class CollectionResult:
     """What has come of a look at the updates.
 
     Attributes:
         is_news: the members are to be told at once how the round stands.
     """
 
-    outcome: Outcome = Outcome.WAITING
+    outcome: CollectionOutcome = CollectionOutcome.WAITING
     is_news: bool = False
     actions: Sequence[AggregatorAction] = ()
 
 
-class Gathering(Protocol):
+class UpdateCollector(Protocol):
     """The updates of one round, from its opening until they can become a model or a sum."""
 
     @property
@@ -74,11 +74,11 @@ class Gathering(Protocol):
         """Whether the members can be told of the round."""
 
     @property
-    def terms(self) -> SealedTerms | None:
+    def terms(self) -> SealingParameters | None:
         """What the members are told about sealing."""
 
     @property
-    def roster(self) -> Roster | None:
+    def roster(self) -> Cohort | None:
         """The roster of the updates that are being summed."""
 
     @property
@@ -96,10 +96,10 @@ class Gathering(Protocol):
     def begin(self) -> list[AggregatorAction]:
         """The round is open."""
 
-    def take(self, event: Event, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
+    def take(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
         """Something came that belongs to this exchange; ``is_open``: updates can still count."""
 
-    def look(self, round_: Attendance, now: Monotonic) -> Gathered:
+    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
         """Do what is due, and return how far the updates are."""
 
     def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
@@ -109,8 +109,8 @@ class Gathering(Protocol):
         """Say how far it is, for an operator."""
 
 
-class Gather(Protocol):
+class CollectorFactory(Protocol):
     """Returns what gathers the updates of a study's next round."""
 
-    def __call__(self, agenda: Agenda, chair: Chair, /) -> Gathering:
+    def __call__(self, agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
         """``agenda``: what the round is about."""

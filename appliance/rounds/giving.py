@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from appliance.rounds.actions import ParticipantAction
-from appliance.rounds.step import Step
+from appliance.rounds.step import ParticipantPhase
 from appliance.words.ids import Digest, Monotonic, Round, StudyName
-from appliance.words.messages import Opening
+from appliance.words.messages import RoundAnnouncement
 from appliance.words.studies import Study
 
 ANSWER_S = 3.0
@@ -28,23 +28,23 @@ class FinishedUpdate:
 class OpenRound:
     """The round that is open, as the leader last said it, and its deadline."""
 
-    opening: Opening
+    opening: RoundAnnouncement
     deadline: Monotonic
 
 
-class GivingEvent:
+class SubmitterEvent:
     """An event that only one exchange knows."""
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class SubmissionResult:
     """Where the participant stands with its update, and what follows."""
 
-    step: Step
+    step: ParticipantPhase
     actions: list[ParticipantAction] = field(default_factory=list)
 
 
-class Giving(Protocol):
+class UpdateSubmitter(Protocol):
     """A site's side of an exchange."""
 
     @property
@@ -57,17 +57,17 @@ class Giving(Protocol):
     def reset(self) -> None:
         """Another leader asks, or the update is over."""
 
-    def prepare(self, opening: Opening, now: Monotonic, /) -> list[ParticipantAction]:
+    def prepare(self, opening: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
         """Get what the update will need. Called from the opening on, whatever the training does."""
 
-    def needs_base(self, opening: Opening) -> bool:
+    def needs_base(self, opening: RoundAnnouncement) -> bool:
         """Tell whether an update can only be given where its base is."""
 
-    def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> Given:
+    def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """The update for the open round is finished: go on with what is due."""
 
-    def take(self, event: GivingEvent, kept: FinishedUpdate | None, /) -> list[ParticipantAction]:
+    def take(self, event: SubmitterEvent, kept: FinishedUpdate | None, /) -> list[ParticipantAction]:
         """Something came that belongs to this exchange."""
 
-    def waiting(self, step: Step, round_: OpenRound) -> tuple[str, Monotonic | None]:
+    def waiting(self, step: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
         """Say what a step of this exchange waits for, and until when."""

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
-from appliance.rounds.best import Best, Judged
+from appliance.rounds.best import BestModelTracker, EvaluatedModel
 from appliance.words.ids import Digest, Version
-from appliance.words.measures import ACCURACY, Measure
+from appliance.words.measures import ACCURACY, MetricSpec
 from appliance.words.models import GlobalModel, Metrics
 from appliance.words.settings import Models
 
@@ -24,7 +24,7 @@ class Lineage:
     for one round can't fork it.
     """
 
-    def __init__(self, models: Iterable[GlobalModel] = (), measure: Measure = ACCURACY, *, fresh: int = 1) -> None:
+    def __init__(self, models: Iterable[GlobalModel] = (), measure: MetricSpec = ACCURACY, *, fresh: int = 1) -> None:
         """Begin with what another lineage held.
 
         Args:
@@ -40,7 +40,7 @@ class Lineage:
         self._compare_all()
 
     def _compare_all(self) -> None:
-        self.race = Best(self._measure)
+        self.race = BestModelTracker(self._measure)
         """Which model is the best one, and for how long."""
         self._newest: tuple[GlobalModel, Metrics] | None = None
         self._untrained: set[Digest] = set()
@@ -54,7 +54,7 @@ class Lineage:
         if after.judged is not None:
             self._newest = model, after.judged
             absent = frozenset(after.absent) if after.updates else None
-            judged = Judged(model.version, model.digest, after.judged, absent, after.members)
+            judged = EvaluatedModel(model.version, model.digest, after.judged, absent, after.members)
             self.race.take(judged, is_trained=model.digest not in self._untrained)
         if after.rolled_back_to is not None and after.request is not None:
             self.race.chosen(after.digest)

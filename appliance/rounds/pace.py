@@ -1,6 +1,6 @@
 """When the aggregator opens the next round."""
 
-from appliance.rounds.retry import Retry
+from appliance.rounds.retry import Backoff
 from appliance.words.ids import Monotonic
 
 FAILURE_RETRY_S = 10.0, 600.0
@@ -10,7 +10,7 @@ FAILURE_RETRY_S = 10.0, 600.0
 _NEVER = Monotonic(float("-inf"))
 
 
-class Pace:
+class RoundPacer:
     """Counts what goes wrong between two committed models, on this node.
 
     Attributes:
@@ -22,7 +22,7 @@ class Pace:
         self.interval_s = interval_s
         self._opened = self._not_before = _NEVER
         self.missed = 0
-        self._failures = Retry(first_s=FAILURE_RETRY_S[0], most_s=FAILURE_RETRY_S[1])
+        self._failures = Backoff(first_s=FAILURE_RETRY_S[0], most_s=FAILURE_RETRY_S[1])
 
     @property
     def next_opening(self) -> Monotonic:

@@ -4,27 +4,40 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
 from appliance.rounds.actions import (
-    Fetch,
-    Forget,
-    Note,
+    DiscardUpdate,
+    FetchModel,
+    LogMessage,
     ParticipantAction,
+    SendToLeader,
     StoreProposed,
-    Tell,
-    Waiting,
+    WaitReason,
 )
-from appliance.rounds.giving import ANSWER_S, FinishedUpdate, Giving, GivingEvent, OpenRound
-from appliance.rounds.retry import Retry
-from appliance.rounds.step import Step
-from appliance.rounds.training import FAILURE_RETRY_S, Closed, TrainingUnderWay
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.giving import ANSWER_S, FinishedUpdate, OpenRound, SubmitterEvent, UpdateSubmitter
+from appliance.rounds.retry import Backoff
+from appliance.rounds.step import ParticipantPhase
+from appliance.rounds.training import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Digest, Monotonic, Round, StudyName, short
-from appliance.words.messages import Announcement, Opening, Participation, Proposed, Stored
+from appliance.words.messages import (
+    LeaderKeyAnnouncement,
+    ModelProposal,
+    ModelStoredAck,
+    Participation,
+    RoundAnnouncement,
+)
 from appliance.words.models import GlobalModel
 from appliance.words.settings import ExchangeName
 from appliance.words.sites import Absence
 from appliance.words.studies import Study
 
-_GIVING = {Step.TOKENLESS, Step.FINISHED, Step.DELIVERING, Step.SUMMED, Step.DELIVERED, Step.REFUSED}
+_GIVING = {
+    ParticipantPhase.TOKENLESS,
+    ParticipantPhase.FINISHED,
+    ParticipantPhase.DELIVERING,
+    ParticipantPhase.SUMMED,
+    ParticipantPhase.DELIVERED,
+    ParticipantPhase.REFUSED,
+}
 """Steps of a participant that has finished its update."""
 
 
@@ -41,8 +54,8 @@ class Participant:
         stored: AbstractSet[Digest],
         now: Monotonic,
         *,
-        transfer: Transfer | None = None,
-        givings: Mapping[ExchangeName, Giving],
+        transfer: TransferTimeEstimate | None = None,
+        givings: Mapping[ExchangeName, UpdateSubmitter],
     ) -> None:
         """Begin with what the disk holds: a finished update, or None, and the models whose bytes are there.
 
@@ -57,29 +70,29 @@ class Participant:
         self._study: StudyName = ""
         self._stored = stored
         self._committed_round: Round = -1
-        self.announcement: Announcement | None = None
+        self.announcement: LeaderKeyAnnouncement | None = None
         """The present leader's key; None while none is known."""
-        self._opening: Opening | None = None
+        self._opening: RoundAnnouncement | None = None
         self._deadline = now
-        self._proposed: Proposed | None = None
+        self._proposed: ModelProposal | None = None
         self._has_body = False
         self._said: tuple[Absence | None] | None = None
         """What the leader was told last, as ``absence`` has it, in a tuple; None: nothing yet."""
         self._failure: Absence = "task"
         self.excluded = ""
         """Why this node takes no part in the study that is trained; empty if it does."""
-        self._training = TrainingUnderWay()
-        self._storing_retry = Retry(first_s=FAILURE_RETRY_S, most_s=60.0)
-        self._fetch = Retry(first_s=ANSWER_S, most_s=30.0, transfer=transfer)
+        self._training = ActiveTraining()
+        self._storing_retry = Backoff(first_s=FAILURE_RETRY_S, most_s=60.0)
+        self._fetch = Backoff(first_s=ANSWER_S, most_s=30.0, transfer=transfer)
         self._fetching: Digest | None = None
         self._storing: Digest | None = None
-        self._step = Step.NO_LEADER
+        self._step = ParticipantPhase.NO_LEADER
         self._since = now
         self._calculated: Digest | None = None
         self._actions: list[ParticipantAction] = []
 
     @property
-    def step(self) -> Step:
+    def step(self) -> ParticipantPhase:
         """Where this participant stands."""
         return self._step
 
@@ -89,28 +102,28 @@ class Participant:
         return self._kept
 
     @property
-    def opening(self) -> Opening | None:
+    def opening(self) -> RoundAnnouncement | None:
         """The round that is open, as the leader last said it."""
         return self._opening
 
     @property
-    def waiting(self) -> Waiting:
+    def waiting(self) -> WaitReason:
         """What this participant waits for, since when, and until when."""
         reason, until = self._step.value, None
-        if self._step is Step.TRAINING and self._training.what:
+        if self._step is ParticipantPhase.TRAINING and self._training.what:
             reason = f"training for round {self._training.what[0]}"
-        elif self._step is Step.FETCHING and self._fetching:
+        elif self._step is ParticipantPhase.FETCHING and self._fetching:
             reason, until = f"waiting for model {short(self._fetching)} from the leader", self._fetch.at
         elif self._step in _GIVING and (open_round := self._open_round) is not None:
             reason, until = self._giving.waiting(self._step, open_round)
-        elif self._step is Step.EXCLUDED:
+        elif self._step is ParticipantPhase.EXCLUDED:
             reason = f"{reason}: {self.excluded}"
-        elif self._step is Step.FAILED:
+        elif self._step is ParticipantPhase.FAILED:
             until = max(self._training.retry.at, self._storing_retry.at)
-        elif self._step is Step.CLOSED and self._training.closed:
+        elif self._step is ParticipantPhase.CLOSED and self._training.closed:
             closed = self._training.closed
             reason, until = f"waiting for the training hours (next: {closed.opens})", closed.until
-        return Waiting(reason, self._since, until)
+        return WaitReason(reason, self._since, until)
 
     @property
     def absence(self) -> Absence | None:
@@ -118,11 +131,11 @@ class Participant:
 
         A refused update is no reason here: a leader that refuses one would learn whose it was.
         """
-        reasons: dict[Step, Absence | None] = {
-            Step.UNTENDED: self._training.missing,
-            Step.FAILED: self._failure,
-            Step.CLOSED: "hours",
-            Step.EXCLUDED: "approval",
+        reasons: dict[ParticipantPhase, Absence | None] = {
+            ParticipantPhase.UNTENDED: self._training.missing,
+            ParticipantPhase.FAILED: self._failure,
+            ParticipantPhase.CLOSED: "hours",
+            ParticipantPhase.EXCLUDED: "approval",
         }
         return reasons.get(self._step)
 
@@ -145,12 +158,12 @@ class Participant:
         self._said = None
         return self._advance(now)
 
-    def announced(self, announcement: Announcement, now: Monotonic) -> list[ParticipantAction]:
+    def announced(self, announcement: LeaderKeyAnnouncement, now: Monotonic) -> list[ParticipantAction]:
         """The leader of this term said its key (caller has checked signature, name and term)."""
         self.announcement = announcement
         return self._advance(now)
 
-    def opened(self, opening: Opening, now: Monotonic) -> list[ParticipantAction]:
+    def opened(self, opening: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
         """The leader of this term said which round is open, and how far it is."""
         if opening.round > self._committed_round:
             if opening.study != self._study:
@@ -161,10 +174,10 @@ class Participant:
             self._deadline = Monotonic(now + opening.deadline_s)
         return self._advance(now)
 
-    def proposed(self, proposed: Proposed, now: Monotonic, *, with_body: bool) -> list[ParticipantAction]:
+    def proposed(self, proposed: ModelProposal, now: Monotonic, *, with_body: bool) -> list[ParticipantAction]:
         """The leader asks that an aggregated model be made durable (invariant 3)."""
         if problem := self._problem_with(proposed):
-            self._actions.append(Note("error", problem))
+            self._actions.append(LogMessage("error", problem))
             return self._advance(now)
         self._proposed = proposed
         self._has_body = with_body
@@ -174,13 +187,13 @@ class Participant:
             self._store(proposed.digest)
         else:
             self._fetch_model(proposed.digest)
-            if (with_body and self._step is Step.DELIVERING) or proposed.kind == "opened":
+            if (with_body and self._step is ParticipantPhase.DELIVERING) or proposed.kind == "opened":
                 # The receipt with the round key is on its way, often just behind; or this node calculates the model
                 # itself. Give it a moment.
                 self._fetch.put_off(Monotonic(now + ANSWER_S))
         return self._advance(now)
 
-    def _problem_with(self, proposed: Proposed) -> str:
+    def _problem_with(self, proposed: ModelProposal) -> str:
         """Return why this node does not vouch for a proposed model; empty if it does.
 
         Each node calculates the model of a summed round itself, so a lying leader finds no quorum.
@@ -237,7 +250,7 @@ class Participant:
             self._kept = None
             self._giving.reset()
             text = f"the finished update for round {kept.round} is lost, so it is trained again: {reason}"
-            self._actions.append(Note("warning", text))
+            self._actions.append(LogMessage("warning", text))
         return self._advance(now)
 
     def training_failed(self, reason: str, why: Absence, now: Monotonic) -> list[ParticipantAction]:
@@ -249,7 +262,7 @@ class Participant:
         self._failure = why
         self._training.retry.schedule(now)
         wait = self._training.retry.at - now
-        self._actions.append(Note("debug", f"training failed: {reason}; it is tried again in {wait:.0f} s"))
+        self._actions.append(LogMessage("debug", f"training failed: {reason}; it is tried again in {wait:.0f} s"))
         return self._advance(now)
 
     def training_stopped(self, now: Monotonic) -> list[ParticipantAction]:
@@ -257,11 +270,11 @@ class Participant:
         self._training.end()
         return self._advance(now)
 
-    def hours_changed(self, closed: Closed | None, now: Monotonic) -> list[ParticipantAction]:
+    def hours_changed(self, closed: OutsideTrainingHours | None, now: Monotonic) -> list[ParticipantAction]:
         """This node may train if ``closed`` is None; else it is outside the training hours."""
         if (closed is None) is not (self._training.closed is None):
             text = "the training hours have begun" if closed is None else f"no training before {closed.opens}"
-            self._actions.append(Note("info", text))
+            self._actions.append(LogMessage("info", text))
         self._training.closed = closed
         return self._advance(now)
 
@@ -270,7 +283,7 @@ class Participant:
         self._training.missing = missing
         return self._advance(now)
 
-    def take(self, event: GivingEvent, now: Monotonic) -> list[ParticipantAction]:
+    def take(self, event: SubmitterEvent, now: Monotonic) -> list[ParticipantAction]:
         """Something came that belongs to the exchange of the open round."""
         could_read = self._giving.reads_bodies
         self._actions += self._giving.take(event, self._kept)
@@ -317,7 +330,7 @@ class Participant:
             self._fetching = None
         if self._fetching is not None and self.announcement is not None and self._fetch.due(now):
             self._fetch.schedule(now)
-            self._actions.append(Fetch(self._fetching))
+            self._actions.append(FetchModel(self._fetching))
         actions, self._actions = self._actions, []
         return actions
 
@@ -326,53 +339,53 @@ class Participant:
         opening, absence = self._opening, self.absence
         if opening is not None and self._said != (absence,):
             self._said = (absence,)
-            self._actions.append(Tell(opening.leader, Participation(opening.term, opening.round, absence)))
+            self._actions.append(SendToLeader(opening.leader, Participation(opening.term, opening.round, absence)))
 
     def _wanted(self) -> set[Digest]:
         """Return the models that are of use here now: a proposed model that is given up is not asked for any more."""
         opening, proposed = self._opening, self._proposed
         return ({opening.base} if opening else set()) | ({proposed.digest} if proposed else set())
 
-    def _next_step(self, now: Monotonic) -> Step:
+    def _next_step(self, now: Monotonic) -> ParticipantPhase:
         opening = self._opening
         over = self._training.ending(opening, self._committed_round, excluded=bool(self.excluded))
         if over is not None:
             self._actions.append(over)
         if self.excluded:
-            return Step.EXCLUDED
+            return ParticipantPhase.EXCLUDED
         if self._training.what is not None:
-            return Step.TRAINING
+            return ParticipantPhase.TRAINING
         if self.announcement is None:
-            return Step.NO_LEADER
+            return ParticipantPhase.NO_LEADER
         if opening is None or opening.key_id != self.announcement.key_id:
-            return Step.NO_ROUND
+            return ParticipantPhase.NO_ROUND
         kept = self._kept
         if kept is not None and (kept.round, kept.base, kept.study) == (opening.round, opening.base, opening.study):
             return self._give(kept, OpenRound(opening, self._deadline), now)
         return self._train(opening, now)
 
-    def _train(self, opening: Opening, now: Monotonic) -> Step:
+    def _train(self, opening: RoundAnnouncement, now: Monotonic) -> ParticipantPhase:
         if self._training.closed is not None:
-            return Step.CLOSED
+            return ParticipantPhase.CLOSED
         if self._training.missing is not None:
-            return Step.UNTENDED
+            return ParticipantPhase.UNTENDED
         if not self._storing_retry.due(now) or opening.base not in self._stored:
             return self._obtain_base(opening, now)
         if not self._training.retry.due(now):
-            return Step.FAILED
+            return ParticipantPhase.FAILED
         if opening.round > self._committed_round + 1:
             # Consensus has yet to tell how the last round ended, which settles the update that is kept for it.
-            return Step.NO_ROUND
+            return ParticipantPhase.NO_ROUND
         self._actions.append(self._training.begin(opening))
-        return Step.TRAINING
+        return ParticipantPhase.TRAINING
 
-    def _obtain_base(self, opening: Opening, now: Monotonic) -> Step:
+    def _obtain_base(self, opening: RoundAnnouncement, now: Monotonic) -> ParticipantPhase:
         if not self._storing_retry.due(now):
-            return Step.FAILED
+            return ParticipantPhase.FAILED
         self._fetch_model(opening.base)
-        return Step.FETCHING
+        return ParticipantPhase.FETCHING
 
-    def _give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> Step:
+    def _give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> ParticipantPhase:
         if self._giving.needs_base(round_.opening) and round_.opening.base not in self._stored:
             return self._obtain_base(round_.opening, now)
         given = self._giving.give(kept, round_, now)
@@ -397,10 +410,12 @@ class Participant:
             self._fetching = digest
             self._fetch.reset()
 
-    def _answer_stored(self, proposed: Proposed) -> None:
-        self._actions.append(Tell(proposed.leader, Stored(proposed.term, proposed.round, proposed.digest)))
+    def _answer_stored(self, proposed: ModelProposal) -> None:
+        self._actions.append(
+            SendToLeader(proposed.leader, ModelStoredAck(proposed.term, proposed.round, proposed.digest))
+        )
 
     def _forget(self, kept: FinishedUpdate, key_id: bytes) -> None:
-        self._actions.append(Forget(kept.update_id, key_id))
+        self._actions.append(DiscardUpdate(kept.update_id, key_id))
         self._kept = None
         self._giving.reset()

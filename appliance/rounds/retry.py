@@ -1,14 +1,19 @@
 """When to ask again: at growing intervals, up to a bound."""
 
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic
 
 
-class Retry:
+class Backoff:
     """Doubling intervals between tries of one thing."""
 
     def __init__(
-        self, *, first_s: float, most_s: float, transfer: Transfer | None = None, is_first_soon: bool = False
+        self,
+        *,
+        first_s: float,
+        most_s: float,
+        transfer: TransferTimeEstimate | None = None,
+        is_first_soon: bool = False,
     ) -> None:
         """Wait ``first_s`` seconds after the first try, then twice as long each time, at most ``most_s``.
 
@@ -16,7 +21,7 @@ class Retry:
             transfer: for tries that wait for a model: each wait is longer by the time that a model takes.
             is_first_soon: but not the first wait: another node is asked next, as not every node has the model.
         """
-        self._transfer = transfer or Transfer()
+        self._transfer = transfer or TransferTimeEstimate()
         self._is_first_soon = is_first_soon
         self._first_s = first_s
         self._most_s = most_s

@@ -3,18 +3,18 @@
 from collections.abc import Collection
 
 from appliance.rounds.actions import ObtainModel
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.retry import Retry
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.retry import Backoff
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Digest, Monotonic, NodeName, short
 
 
-class Search:
+class ModelFetcher:
     """Asks one live peer after another, at growing intervals; first the one that made the model."""
 
-    def __init__(self, transfer: Transfer) -> None:
+    def __init__(self, transfer: TransferTimeEstimate) -> None:
         """``transfer``: while the model may well be on its way, nobody else is asked."""
-        self._retry = Retry(first_s=1.0, most_s=10.0, transfer=transfer, is_first_soon=True)
+        self._retry = Backoff(first_s=1.0, most_s=10.0, transfer=transfer, is_first_soon=True)
 
     @property
     def at(self) -> Monotonic:
@@ -25,7 +25,7 @@ class Search:
         """Ask at once: there is a new term, or the bytes have just been lost."""
         self._retry.reset()
 
-    def ask(self, agenda: Agenda, missing: Digest, peers: Collection[NodeName], now: Monotonic) -> list[ObtainModel]:
+    def ask(self, agenda: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic) -> list[ObtainModel]:
         """Ask the next peer, if it is time to; the one that made the model at once when it is back."""
         if not peers or not self._retry.takes((missing, agenda.maker in peers), now):
             return []
@@ -36,7 +36,7 @@ class Search:
         """Tell whether each of these was asked."""
         return not peers or self._retry.tries > len(peers)
 
-    def text(self, agenda: Agenda, peers: Collection[NodeName]) -> str:
+    def text(self, agenda: RoundPlan, peers: Collection[NodeName]) -> str:
         """Say what is waited for, for an operator."""
         head = agenda.head
         text = f"waiting for the {'committed' if head else 'first'} model {short(agenda.base)} from a peer"

@@ -3,7 +3,7 @@
 from enum import Enum
 
 
-class Step(Enum):
+class ParticipantPhase(Enum):
     """Where the participant stands in the round; each value is how ``status`` says it."""
 
     NO_LEADER = "waiting for a leader"

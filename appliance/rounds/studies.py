@@ -8,25 +8,25 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.authorized import Authorized
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.authorized import AuthorizedRequests
 from appliance.rounds.lineage import KEPT, Lineage
 from appliance.words.entries import read_entry, read_whole
 from appliance.words.ids import Digest, NodeName, RequestId, Round, StudyName
-from appliance.words.models import GlobalModel, LockedSum, RoundKind, WallTime
+from appliance.words.models import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.words.requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
-    Committed,
-    Decide,
-    Demanded,
-    Part,
+    CommittedChange,
+    LegacyEntryPart,
     Promote,
     ProtocolUpgrade,
     RemoveMember,
+    SetApproval,
+    SetStudyState,
+    SignedRequest,
     StartStudy,
-    Steer,
     read_demand,
 )
 from appliance.words.settings import Models
@@ -124,12 +124,12 @@ class _Snapshot(Struct, frozen=True, forbid_unknown_fields=True):
     next_round: Round
     answers: dict[RequestId, str]
     parts: dict[RequestId, bytes]
-    locked: LockedSum | None
+    locked: MaskedSum | None
     numbers: dict[RequestId, tuple[NodeName, int]] = {}
     forgotten: dict[NodeName, int] = {}
     removals: dict[NodeName, list[NodeName]] = {}
     protocol: int | UnsetType = UNSET
-    authorized: Authorized | UnsetType = UNSET
+    authorized: AuthorizedRequests | UnsetType = UNSET
 
 
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
@@ -154,10 +154,10 @@ class Studies:
         self.latest: StudyName | None = None
         self.next_round: Round = 0
         self.answers: dict[RequestId, str] = {}
-        self.locked: LockedSum | None = None
+        self.locked: MaskedSum | None = None
         self.removals: dict[NodeName, list[NodeName]] = {}
         self.protocol = 1
-        self.authorized = Authorized()
+        self.authorized = AuthorizedRequests()
         self._parts: dict[RequestId, bytes] = {}
         self._numbers: dict[RequestId, tuple[NodeName, int]] = {}
         self._forgotten: dict[NodeName, int] = {}
@@ -201,7 +201,7 @@ class Studies:
         studies.answers, studies._parts, studies.locked = dict(found.answers), dict(found.parts), found.locked
         studies._numbers, studies._forgotten = dict(found.numbers), dict(found.forgotten)
         studies.removals = {node: list(sites) for node, sites in found.removals.items()}
-        studies.protocol, studies.authorized = found.protocol or 1, found.authorized or Authorized()
+        studies.protocol, studies.authorized = found.protocol or 1, found.authorized or AuthorizedRequests()
         return studies
 
     def copy(self) -> "Studies":
@@ -222,16 +222,16 @@ class Studies:
 
     # --- what consensus commits --------------------------------------------------------------------------------------
 
-    def read(self, data: bytes) -> GlobalModel | LockedSum | Committed | ProtocolUpgrade | None:
+    def read(self, data: bytes) -> GlobalModel | MaskedSum | CommittedChange | ProtocolUpgrade | None:
         """Return what a data entry says; None for a part whose rest is still to come. Raises RemoteError."""
         found = read_entry(data)
-        if isinstance(found, Part):
+        if isinstance(found, LegacyEntryPart):
             whole = self.gather(found)
             return None if whole is None else read_whole(whole)
-        if not isinstance(found, Demanded):
+        if not isinstance(found, SignedRequest):
             return found
         demand = read_demand(found)
-        return Committed(demand.request, demand.by, found.at, demand.change, demand.number)
+        return CommittedChange(demand.request, demand.by, found.at, demand.change, demand.number)
 
     def upgrade(self, entry: ProtocolUpgrade) -> None:
         """Begin to apply a protocol's rules."""
@@ -241,7 +241,7 @@ class Studies:
         """Tell whether a request was applied before, or is older than those that are remembered."""
         return request in self.answers or 0 < number <= self._forgotten.get(by, 0)
 
-    def gather(self, part: Part) -> bytes | None:
+    def gather(self, part: LegacyEntryPart) -> bytes | None:
         """Take in a part of a change; return the whole once this was the last one.
 
         A leader that was replaced may leave parts behind. The next leader begins anew.
@@ -261,7 +261,7 @@ class Studies:
         known = (number for site, number in self._numbers.values() if site == node)
         return 1 + max(known, default=self._forgotten.get(node, 0))
 
-    def apply(self, entry: Committed) -> bool:
+    def apply(self, entry: CommittedChange) -> bool:
         """Do what was asked for, once; tell whether anything changed. ``answers`` says why not."""
         if self.is_replay(entry.request, entry.by, entry.number):
             return False
@@ -270,9 +270,9 @@ class Studies:
         match entry.change:
             case StartStudy():
                 refusal = self._start(entry, entry.change)
-            case Decide():
+            case SetApproval():
                 refusal = self._decide(entry.by, entry.change)
-            case Steer():
+            case SetStudyState():
                 refusal = self._steer(entry.by, entry.change)
             case RemoveMember(node, wanted):
                 refusal = ""
@@ -309,7 +309,7 @@ class Studies:
             return f"there are {MOST_STUDIES} studies; delete one that nobody needs: p2pfl-node study delete NAME"
         return ""
 
-    def _start(self, entry: Committed, change: StartStudy) -> str:
+    def _start(self, entry: CommittedChange, change: StartStudy) -> str:
         study = change.study
         refusal = self.refusal(study.name) or problem_of(study)
         if not refusal:
@@ -318,7 +318,7 @@ class Studies:
             self.by_name[study.name] = state
         return refusal
 
-    def _decide(self, by: NodeName, change: Decide) -> str:
+    def _decide(self, by: NodeName, change: SetApproval) -> str:
         found = self.by_name.get(change.study)
         if found is None:
             return _unknown(change.study)
@@ -327,7 +327,7 @@ class Studies:
         found.sites[by] = change.approves
         return ""
 
-    def _steer(self, by: NodeName, change: Steer) -> str:
+    def _steer(self, by: NodeName, change: SetStudyState) -> str:
         name, found = change.study, self.by_name.get(change.study)
         if found is None:
             return _unknown(name)
@@ -342,7 +342,7 @@ class Studies:
         found.state, found.why = state, why and f"an operator at {by} {why} it"
         return ""
 
-    def lock(self, locked: LockedSum) -> bool:
+    def lock(self, locked: MaskedSum) -> bool:
         """Take in a committed sum, if it is the first one of the next round; tell whether it is.
 
         Two sums on one model with different sites in them would tell what a single site counts there.
@@ -404,7 +404,7 @@ class Studies:
             yield present
         yield from (state for state in self.by_name.values() if state.state == "open" and state is not present)
 
-    def agenda(self, state: StudyState) -> Agenda:
+    def agenda(self, state: StudyState) -> RoundPlan:
         """Return what the next round of a study is to be."""
         head = state.lineage.head
         maker = state.by if head is None else head.leader
@@ -413,7 +413,7 @@ class Studies:
             kind = "describe"
         locked = self.locked if self.locked is not None and self.locked.study == state.study.name else None
         refused = {site for site, approves in state.sites.items() if state.study.only_judges and not approves}
-        return Agenda(
+        return RoundPlan(
             state.study,
             state.first,
             head,

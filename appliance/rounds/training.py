@@ -3,16 +3,16 @@
 from dataclasses import dataclass
 
 from appliance.rounds.actions import PauseTraining, StopTraining, Train
-from appliance.rounds.retry import Retry
+from appliance.rounds.retry import Backoff
 from appliance.words.ids import Digest, Monotonic, Round, StudyName
-from appliance.words.messages import Opening
+from appliance.words.messages import RoundAnnouncement
 from appliance.words.sites import Absence
 
 FAILURE_RETRY_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Closed:
+class OutsideTrainingHours:
     """It is outside the training hours: no training may be under way.
 
     Attributes:
@@ -25,7 +25,7 @@ class Closed:
 
 
 @dataclass(frozen=True, slots=True)
-class TrainerStanding:
+class TrainerStatus:
     """Whether this site's trainer can train.
 
     Attributes:
@@ -37,22 +37,22 @@ class TrainerStanding:
     reason: str = ""
 
 
-class TrainingUnderWay:
+class ActiveTraining:
     """What a participant trains. Pure; the caller carries out the actions that it returns."""
 
     def __init__(self) -> None:
         """Nothing is trained, and anything may be."""
         self.what: tuple[Round, Digest, StudyName] | None = None
         """The round, the base and the study of the training under way."""
-        self.closed: Closed | None = None
+        self.closed: OutsideTrainingHours | None = None
         """Why nothing may be trained now; None: it is within the training hours."""
         self.missing: Absence | None = None
         """Why this site's trainer can't train; None: it can."""
-        self.retry = Retry(first_s=FAILURE_RETRY_S, most_s=60.0)
+        self.retry = Backoff(first_s=FAILURE_RETRY_S, most_s=60.0)
         """When a training that failed is tried again."""
         self._told: StopTraining | PauseTraining | None = None
 
-    def begin(self, opening: Opening) -> Train:
+    def begin(self, opening: RoundAnnouncement) -> Train:
         """Return the order to train for a round."""
         self.what, self._told = _what(opening), None
         return Train(opening.round, opening.base, opening.study, opening.kind)
@@ -62,7 +62,7 @@ class TrainingUnderWay:
         self.what = None
 
     def ending(
-        self, opening: Opening | None, committed: Round, *, excluded: bool
+        self, opening: RoundAnnouncement | None, committed: Round, *, excluded: bool
     ) -> StopTraining | PauseTraining | None:
         """Return the order to end the training under way, once, if it can't count any more or the hours are over.
 
@@ -82,6 +82,6 @@ class TrainingUnderWay:
         return order
 
 
-def _what(opening: Opening) -> tuple[Round, Digest, StudyName]:
+def _what(opening: RoundAnnouncement) -> tuple[Round, Digest, StudyName]:
     # Two studies may have the same model, and a round's number is used again if the leader turned to another study.
     return opening.round, opening.base, opening.study

@@ -4,7 +4,7 @@ _BYTES_PER_S = 8 * 1024 * 1024
 """The assumed speed of a model, including sealing and the stem of peers."""
 
 
-class Transfer:
+class TransferTimeEstimate:
     """One for all sides of a node. All that wait for a model add ``seconds`` to their timeouts."""
 
     def __init__(self, model_bytes: int = 0) -> None:

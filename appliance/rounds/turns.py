@@ -4,22 +4,22 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Set
 
-from appliance.rounds.actions import Ask
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.retry import Retry
+from appliance.rounds.actions import SubmitRequest
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.retry import Backoff
 from appliance.rounds.studies import Studies, StudyState
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Digest, Monotonic, NodeName, Round, StudyName
 from appliance.words.requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
-    Committed,
-    Decide,
+    CommittedChange,
     Promote,
     RemoveMember,
+    SetApproval,
+    SetStudyState,
     StartStudy,
-    Steer,
 )
 
 PUT_OFF_S = 60.0
@@ -31,7 +31,7 @@ The leader sends a member only few models in each round.
 """
 
 
-class StudyTurns:
+class StudyScheduler:
     """The leader's choice. Nothing of it is committed: the next leader chooses anew.
 
     Attributes:
@@ -46,7 +46,7 @@ class StudyTurns:
         """Return how many sites a study needs."""
         return state.study.updates_needed(len(self.members))
 
-    def agenda(self, studies: Studies, present: Agenda | None, now: Monotonic) -> Agenda | None:
+    def agenda(self, studies: Studies, present: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
         """Return what is to be trained: the first study in the queue that enough sites have approved.
 
         ``present``: what this leader works on. It goes on with that study as long as it can; and if all of them are put
@@ -69,14 +69,14 @@ class StudyTurns:
         self._put_off[name] = Monotonic(now + PUT_OFF_S)
 
 
-class Accepting:
+class AutoApprover:
     """Approves every study in the name of a site whose policy says so."""
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
-        self._retry = Retry(first_s=1.0, most_s=10.0)
+        self._retry = Backoff(first_s=1.0, most_s=10.0)
 
-    def ask(self, studies: Studies, now: Monotonic) -> list[Ask]:
+    def ask(self, studies: Studies, now: Monotonic) -> list[SubmitRequest]:
         """Return the approval that is missing, if it is time to ask for it."""
         for state in studies.waiting():
             if self._node not in state.sites:
@@ -84,26 +84,26 @@ class Accepting:
                     return []
                 # The same id for each try, so that the approval is committed once.
                 request = hashlib.sha256(f"{self._node} {state.digest} {state.at}".encode()).digest()[:16]
-                return [Ask(request, Decide(state.study.name, state.digest, approves=True))]
+                return [SubmitRequest(request, SetApproval(state.study.name, state.digest, approves=True))]
         return []
 
 
-class Ahead:
+class ModelPrefetcher:
     """Says which models to get before their turn.
 
     Only the node that starts a study has its first model. Without a copy, the study could not begin while that node is
     down.
     """
 
-    def __init__(self, transfer: Transfer) -> None:
-        self._retry = Retry(first_s=AHEAD_S, most_s=AHEAD_S, transfer=transfer)
+    def __init__(self, transfer: TransferTimeEstimate) -> None:
+        self._retry = Backoff(first_s=AHEAD_S, most_s=AHEAD_S, transfer=transfer)
         self._asked: Counter[Digest] = Counter()
 
     def is_due(self, round_: Round, now: Monotonic) -> bool:
         """Tell whether to look for such a model now, and count that."""
         return self._retry.takes(round_, now)
 
-    def next(self, able: Iterable[StudyState], stored: Set[Digest], present: Agenda | None) -> StudyState | None:
+    def next(self, able: Iterable[StudyState], stored: Set[Digest], present: RoundPlan | None) -> StudyState | None:
         """Return a study whose first model is not here yet.
 
         Args:
@@ -121,14 +121,14 @@ class Ahead:
         return found
 
 
-def told(entry: Committed) -> str:  # noqa: PLR0911 - one for each kind
+def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one for each kind
     """Say in one line what was committed."""
     match entry.change:
         case StartStudy(study=study):
             return f"{entry.by} starts the study {study.name}"
-        case Decide(study=name, approves=approves):
+        case SetApproval(study=name, approves=approves):
             return f"{entry.by} {'approves' if approves else 'refuses'} the study {name}"
-        case Steer(study=name, to=to):
+        case SetStudyState(study=name, to=to):
             return f"{entry.by} has the study {name} {_DONE[to]}"
         case RemoveMember(node, wanted):
             return f"{entry.by} {'wants' if wanted else 'no longer wants'} {node} to leave"

@@ -15,7 +15,7 @@ from appliance.words.studies import Study
 WorkKind = Literal["first"] | RoundKind
 
 
-class Order(Struct, frozen=True):
+class WorkOrder(Struct, frozen=True):
     """Tells the trainer what to do.
 
     Attributes:
@@ -43,7 +43,7 @@ class Order(Struct, frozen=True):
     number: int = 0
 
 
-class HandedIn(Struct, frozen=True):
+class WorkResult(Struct, frozen=True):
     """A finished training, durable on the node's disk.
 
     Attributes:
@@ -51,7 +51,7 @@ class HandedIn(Struct, frozen=True):
         samples: how many training samples they were trained on.
         counts: how good the base is on this site's held-out rows (``appliance.aggregation.counts``).
         kept: the counts on the held-out rows that ``counts`` leaves out. They stay at this site. Empty: no such rows.
-        task, classes, metrics: the task's, as in ``Order``; only with a study's first model.
+        task, classes, metrics: the task's, as in ``WorkOrder``; only with a study's first model.
         epsilon: the epsilon that the study has spent here so far; 0 if it has no privacy budget.
     """
 
@@ -72,7 +72,7 @@ class Quality(Struct, frozen=True, forbid_unknown_fields=True):
     loss: Loss
 
 
-class SpareTime(Struct, frozen=True):
+class IdlePolicy(Struct, frozen=True):
     """What a trainer may do for its own site alone while the node needs nothing.
 
     Attributes:
@@ -96,20 +96,20 @@ class Assignment:
         quality: of the new weights on this site's held-out rows; None until the trainer has reported it.
     """
 
-    def __init__(self, order: Order) -> None:
+    def __init__(self, order: WorkOrder) -> None:
         self.order = order
         self.share = 0.0
         self.problem = ""
         self.ending: Ending = ""
         self.quality: Quality | None = None
-        self._result: Future[HandedIn | None] = Future()
+        self._result: Future[WorkResult | None] = Future()
 
     @property
     def is_over(self) -> bool:
         """Whether nobody waits for the result any more."""
         return self._result.done()
 
-    def wait(self) -> HandedIn | None:
+    def wait(self) -> WorkResult | None:
         """Return what was handed in; None if the work was ended early. Raises OperatorError if it failed."""
         return self._result.result()
 
@@ -119,7 +119,7 @@ class Assignment:
             self.ending = how
             self._result.set_result(None)
 
-    def hand_in(self, finished: HandedIn) -> None:
+    def hand_in(self, finished: WorkResult) -> None:
         """Set the result."""
         self.share = 1.0
         self._result.set_result(finished)

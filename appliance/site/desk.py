@@ -5,10 +5,10 @@ import contextlib
 
 import msgspec
 
-from appliance.rounds.training import TrainerStanding
-from appliance.site.assignment import Assignment, HandedIn, Order, Quality, SpareTime
+from appliance.rounds.training import TrainerStatus
+from appliance.site.assignment import Assignment, IdlePolicy, Quality, WorkOrder, WorkResult
 from appliance.site.client import Ending, FailureKind
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.words.clock import Clock
 from appliance.words.ids import StudyName
 
@@ -20,7 +20,7 @@ SILENT_FOR_S = 300.0
 _ABSENT = "no trainer asks for work: see systemctl status p2pfl-trainer, or start one by p2pfl-node trainer"
 
 
-class Desk:
+class WorkQueue:
     """Holds one assignment at a time. ``do`` blocks the calling thread; all other methods run in the event loop.
 
     Attributes:
@@ -28,7 +28,7 @@ class Desk:
         spare: what the trainer may do while there is no assignment.
     """
 
-    def __init__(self, clock: Clock, judgements: Judgements) -> None:
+    def __init__(self, clock: Clock, judgements: EvaluationStore) -> None:
         self.judgements = judgements
         self._clock = clock
         self._loop = asyncio.get_running_loop()
@@ -42,11 +42,11 @@ class Desk:
         self._laid = asyncio.Event()
         self._is_closed = False
         self._problem = ""
-        self.spare = SpareTime()
+        self.spare = IdlePolicy()
 
     # --- the node's side ---------------------------------------------------------------------------------------------
 
-    def do(self, assignment: Assignment) -> HandedIn | None:
+    def do(self, assignment: Assignment) -> WorkResult | None:
         """Have a trainer do an assignment. Returns and raises as ``Assignment.wait``."""
         self._loop.call_soon_threadsafe(self._lay, assignment)
         return assignment.wait()
@@ -56,15 +56,15 @@ class Desk:
         self._is_closed = True
         self._laid.set()
 
-    def standing(self) -> TrainerStanding:
+    def standing(self) -> TrainerStatus:
         """Return whether the trainer works, or what is wrong with it."""
         if self._problem:
-            return TrainerStanding("task", self._problem)
+            return TrainerStatus("task", self._problem)
         works = self._is_taken and self.present is not None
         silent_s = self._clock() - self._heard_at
         if self._waiting or silent_s < (SILENT_FOR_S if works else COMES_WITHIN_S):
-            return TrainerStanding()
-        return TrainerStanding("trainer", _ABSENT)
+            return TrainerStatus()
+        return TrainerStatus("trainer", _ABSENT)
 
     def _lay(self, assignment: Assignment) -> None:
         # From the clock, so that numbers stay unique after a restart: the trainer may still do work from before it.
@@ -97,7 +97,7 @@ class Desk:
                 return last.ending or "stop"
         return "pause"  # this node has restarted, and may soon ask for the same training
 
-    async def next(self, study: StudyName | None, within_s: float) -> Order | None:
+    async def next(self, study: StudyName | None, within_s: float) -> WorkOrder | None:
         """Wait up to ``within_s`` for an order, of this study or of any, and return it.
 
         A trainer that asks again has restarted, so it gets the same order again.
@@ -117,7 +117,7 @@ class Desk:
         self._is_taken = self._is_taken or order is not None
         return order
 
-    def _order_of(self, study: StudyName | None) -> Order | None:
+    def _order_of(self, study: StudyName | None) -> WorkOrder | None:
         order = None if self.present is None else self.present.order
         return order if order is not None and study in {None, order.study.name} else None
 
@@ -127,7 +127,7 @@ class Desk:
         if self._done is not None and self._done.order.number == number:
             self._done.quality = quality
 
-    def hand_in(self, assignment: Assignment, finished: HandedIn) -> None:
+    def hand_in(self, assignment: Assignment, finished: WorkResult) -> None:
         """Take the result of the present assignment."""
         self._done = assignment
         assignment.hand_in(finished)

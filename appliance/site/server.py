@@ -17,12 +17,12 @@ from appliance.aggregation.sums import ColumnSums
 from appliance.aggregation.tensors import layout_of
 from appliance.aggregation.validation import parse_update
 from appliance.http.listening import served, unix_listener
-from appliance.site.assignment import Assignment, HandedIn, Order, Quality
+from appliance.site.assignment import Assignment, Quality, WorkOrder, WorkResult
 from appliance.site.client import SOCKET, Ending, FailureKind
-from appliance.site.desk import Desk
-from appliance.storage.arriving import Arriving
+from appliance.site.desk import WorkQueue
+from appliance.storage.arriving import IncomingFile
 from appliance.storage.files import open_folder
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.words.clock import Clock
 from appliance.words.errors import ApplianceError, RemoteError, StateError
@@ -69,8 +69,8 @@ class _Failure(Struct, frozen=True, forbid_unknown_fields=True):
 
 @contextlib.asynccontextmanager
 async def site_api(
-    models: ModelStore, updates: UpdateStore, judgements: Judgements, *, state: Path, most_bytes: int, clock: Clock
-) -> AsyncIterator[Desk]:
+    models: ModelStore, updates: UpdateStore, judgements: EvaluationStore, *, state: Path, most_bytes: int, clock: Clock
+) -> AsyncIterator[WorkQueue]:
     """Serve the API as long as the context lasts; yield the desk for the node's work.
 
     Args:
@@ -80,7 +80,7 @@ async def site_api(
     Raises:
         StateError: the socket can't be made.
     """
-    path, desk = state / SOCKET, Desk(clock, judgements)
+    path, desk = state / SOCKET, WorkQueue(clock, judgements)
     open_folder(path.parent)
     routes = _Handlers(desk, models, updates, most_bytes).routes
     with unix_listener(path) as listener:
@@ -92,7 +92,7 @@ async def site_api(
 
 
 class _Handlers:
-    def __init__(self, desk: Desk, models: ModelStore, updates: UpdateStore, most: int) -> None:
+    def __init__(self, desk: WorkQueue, models: ModelStore, updates: UpdateStore, most: int) -> None:
         self._desk = desk
         self._models = models
         self._updates = updates
@@ -153,10 +153,10 @@ class _Handlers:
         counted = self._counted(assignment)
         counts, kept = counted.get("counts") or _untold(assignment.order).encode(), counted.get("kept", b"")
         first = result.task, result.classes, result.metrics
-        self._desk.hand_in(assignment, HandedIn(digest, result.samples, counts, *first, result.epsilon, kept))
+        self._desk.hand_in(assignment, WorkResult(digest, result.samples, counts, *first, result.epsilon, kept))
         return web.Response(status=204)
 
-    async def _receive(self, request: web.Request, arriving: Arriving) -> None:
+    async def _receive(self, request: web.Request, arriving: IncomingFile) -> None:
         size = 0
         async for part in request.content.iter_chunked(_PIECE):
             size += len(part)
@@ -166,7 +166,7 @@ class _Handlers:
                 )
             arriving.write(part)
 
-    def _keep(self, file: contextlib.ExitStack, arriving: Arriving, order: Order, result: _Result) -> Digest:
+    def _keep(self, file: contextlib.ExitStack, arriving: IncomingFile, order: WorkOrder, result: _Result) -> Digest:
         """Check the weights, and make them durable. Raises RemoteError."""
         with file:
             if order.kind != "first" and not result.samples:
@@ -175,7 +175,7 @@ class _Handlers:
             parse_update(content, self._layout(order, content))
             return arriving.keep()
 
-    def _layout(self, order: Order, content: memoryview) -> ModelLayout:
+    def _layout(self, order: WorkOrder, content: memoryview) -> ModelLayout:
         """Return the layout that the weights must have: empty if nothing was trained."""
         if order.kind in ("describe", "judge"):
             return ()
@@ -211,7 +211,7 @@ class _Handlers:
         return assignment
 
 
-def _untold(order: Order) -> Counts | ColumnSums:
+def _untold(order: WorkOrder) -> Counts | ColumnSums:
     return ColumnSums.none(order.columns) if order.kind == "describe" else Counts.none(order.classes, order.metrics)
 
 

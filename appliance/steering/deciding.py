@@ -7,7 +7,7 @@ from appliance.operator.client import NodeApi
 from appliance.trainer.approvals import Approvals, approver
 from appliance.words.errors import OperatorError
 from appliance.words.ids import StudyName, short
-from appliance.words.requests import Decide
+from appliance.words.requests import SetApproval
 from appliance.words.studies import Study
 
 
@@ -35,4 +35,4 @@ def decide(file: Path, name: StudyName, *, approves: bool, digest: str = "") -> 
         approvals.add(found, approver())
     else:
         approvals.remove(found)
-    api.ask(Decide(name, found.digest, approves))
+    api.ask(SetApproval(name, found.digest, approves))

@@ -24,7 +24,7 @@ from appliance.site.client import network_in
 from appliance.steering import deciding
 from appliance.steering.rows import Row, model_row, study_row
 from appliance.words.errors import NodeGoneError, OperatorError
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 
 LOOK_S = 0.5
 
@@ -91,7 +91,7 @@ class Node:
         self._steer(study, "stop")
 
     def _steer(self, study: str, to: Literal["pause", "resume", "stop"]) -> None:
-        self._api.ask(Steer(study, to))
+        self._api.ask(SetStudyState(study, to))
 
     def watch(self, study: str) -> Iterator[Row]:
         """Yield each row of ``models`` as soon as all sites have judged its model, until the study is finished.

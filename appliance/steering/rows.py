@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from appliance.operator.views import LineageEntry, StudyDetails
-from appliance.words.measures import KNOWN, Measure
+from appliance.words.measures import KNOWN, MetricSpec
 from appliance.words.models import Metrics
 
 Row = dict[str, Any]
@@ -48,7 +48,7 @@ def study_row(found: StudyDetails) -> Row:
 def _figures(metrics: Metrics | None) -> Row:
     """Return the metrics that every study has, then the task's own ones, which may have any names."""
     known = {
-        name: None if metrics is None else Measure(name, better).value_of(metrics) for name, better in KNOWN.items()
+        name: None if metrics is None else MetricSpec(name, better).value_of(metrics) for name, better in KNOWN.items()
     }
     own = {} if metrics is None else {f"own.{name}": value for name, value in metrics.own.items()}
     return {**known, **own, "held_out": None if metrics is None else metrics.samples}

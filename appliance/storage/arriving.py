@@ -14,7 +14,7 @@ from appliance.storage.files import fsync_folder, state_error, write_fully
 from appliance.words.ids import Digest
 
 
-class Arriving:
+class IncomingFile:
     """A file that is removed when the context ends, unless ``keep`` was called. Blocks; raises StateError."""
 
     def __init__(self, folder: Path, path_of: Callable[[Digest], Path]) -> None:

@@ -14,7 +14,7 @@ MOST_STUDIES = 100
 MOST_ANSWERS = 100
 
 
-class Judgement(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class LocalEvaluation(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How good a study's models are on this site's held-out rows.
 
     Attributes:
@@ -29,10 +29,10 @@ class Judgement(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     answers: dict[Digest, Metrics] = {}
 
 
-_decoder = msgspec.msgpack.Decoder(dict[StudyName, Judgement])
+_decoder = msgspec.msgpack.Decoder(dict[StudyName, LocalEvaluation])
 
 
-class Judgements:
+class EvaluationStore:
     """A judgement for each study. Threads may call its methods at the same time.
 
     While a study trains, each round brings a new judgement. The last one must be kept: nobody judges that model again.
@@ -44,9 +44,9 @@ class Judgements:
         """``path``: the file's. Raises StateError."""
         self._path = path
         self._lock = threading.Lock()
-        self._newest: dict[StudyName, Judgement] = read_or({}, path, self._MAGIC, _decoder.decode)
+        self._newest: dict[StudyName, LocalEvaluation] = read_or({}, path, self._MAGIC, _decoder.decode)
 
-    def get(self, study: StudyName) -> Judgement | None:
+    def get(self, study: StudyName) -> LocalEvaluation | None:
         """Return a study's judgement; None if it has none, or too many others were judged since."""
         return self._newest.get(study)
 
@@ -57,17 +57,17 @@ class Judgements:
             answers = {} if former is None else former.answers
             gain = None if former is None else former.gain
             # If the model was judged before, the metrics of this site's answers with it may be known: keep them.
-            self._put(study, Judgement(model, metrics, gain, {**answers, model: answers.get(model, metrics)}))
+            self._put(study, LocalEvaluation(model, metrics, gain, {**answers, model: answers.get(model, metrics)}))
 
     def gained(self, study: StudyName, gain: Gain) -> None:
         """Add the result of comparing a common model with this site's own one."""
         with self._lock:
-            former = self._newest.get(study, Judgement(gain.model, gain.together))
+            former = self._newest.get(study, LocalEvaluation(gain.model, gain.together))
             newest = former.gain if _is_older(gain, former) else gain
             answers = {**former.answers, gain.model: gain.answer}
-            self._put(study, Judgement(former.model, former.metrics, newest, answers))
+            self._put(study, LocalEvaluation(former.model, former.metrics, newest, answers))
 
-    def _put(self, study: StudyName, judgement: Judgement) -> None:
+    def _put(self, study: StudyName, judgement: LocalEvaluation) -> None:
         kept = dict([*judgement.answers.items()][-MOST_ANSWERS:])
         others = [(name, each) for name, each in self._newest.items() if name != study]
         judgement = msgspec.structs.replace(judgement, answers=kept)
@@ -78,7 +78,7 @@ class Judgements:
         write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(self._newest))
 
 
-def _is_older(gain: Gain, judgement: Judgement) -> bool:
+def _is_older(gain: Gain, judgement: LocalEvaluation) -> bool:
     """Tell whether the gain is from an older model than the judgement's gain."""
     order = [*judgement.answers]
     last = None if judgement.gain is None else judgement.gain.model

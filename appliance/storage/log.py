@@ -3,7 +3,7 @@
 Four files, made of ``frames``, lie in one folder, which one process locks (``lock``):
 
 - ``vote``: term, vote, and why the term was reached; one record, because they belong together; replaced atomically;
-- ``voters``: who votes, and the proof of each change (``Roll``); replaced atomically;
+- ``voters``: who votes, and the proof of each change (``VoterHistory``); replaced atomically;
 - ``snapshot``: the state after the entries that were removed from the log; replaced atomically;
 - ``log``: each save appends a frame. Its payload (msgpack) is a sequence of records: truncations, entries, a commit
   index, the latest proven mark, facts about other nodes. Truncation is a record too, so nothing is ever written over.
@@ -29,10 +29,10 @@ import msgspec
 from msgspec import Struct
 
 from appliance.raft.chain import BEGINNING, unchained
-from appliance.raft.durable import HardState, Roll
+from appliance.raft.durable import HardState, VoterHistory
 from appliance.raft.membership import check_membership, membership_of
-from appliance.raft.messages import End, Entry, Hash, Index, Mark, Proof
-from appliance.raft.snapshot import Compaction, KeptLog, Snapshot, decode_snapshot, encode_snapshot
+from appliance.raft.messages import End, Entry, Hash, Index, LogPoint, QuorumCertificate
+from appliance.raft.snapshot import Compaction, PersistedLog, Snapshot, decode_snapshot, encode_snapshot
 from appliance.storage import frames
 from appliance.storage.files import state_error, unreadable_name, write_atomically, write_fully
 from appliance.storage.lock import lock_folder
@@ -47,7 +47,7 @@ class _Written(Struct, frozen=True, forbid_unknown_fields=True, array_like=True)
 class _Vote(_Written, frozen=True, tag="vote"):
     term: Term
     voted_for: NodeName | None
-    risen: Proof | None = None
+    risen: QuorumCertificate | None = None
 
 
 class _Begins(_Written, frozen=True, tag="begins"):
@@ -57,8 +57,8 @@ class _Begins(_Written, frozen=True, tag="begins"):
     """Empty if version 0.1 wrote this."""
 
     @property
-    def start(self) -> Mark:
-        return Mark(self.term, self.after, self.chain) if self.chain else unchained((self.term, self.after))
+    def start(self) -> LogPoint:
+        return LogPoint(self.term, self.after, self.chain) if self.chain else unchained((self.term, self.after))
 
 
 class _Appended(_Written, frozen=True, tag="entry"):
@@ -76,7 +76,7 @@ class _Committed(_Written, frozen=True, tag="commit"):
 class _Proven(_Written, frozen=True, tag="proven"):
     """The latest proven mark, and the entries up to it; see ``HardState``."""
 
-    proof: Proof
+    proof: QuorumCertificate
     entries: tuple[Entry, ...]
 
     @property
@@ -105,7 +105,7 @@ _Record = _Vote | _Begins | _Appended | _Truncated | _Committed | _Proven | _Sig
 _Records = tuple[_Record, ...]
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[_Records] = msgspec.msgpack.Decoder(_Records)
-_roll_decoder = msgspec.msgpack.Decoder(Roll)
+_roll_decoder = msgspec.msgpack.Decoder(VoterHistory)
 _log = logging.getLogger(__name__)
 _MEND = (
     "don't restore an old copy: remove this node from the cluster (p2pfl-node member remove, on another one), empty "
@@ -221,7 +221,7 @@ class ConsensusLog:
                 return vote
         raise _damaged(path, content)
 
-    def _read_roll(self) -> Roll | None:
+    def _read_roll(self) -> VoterHistory | None:
         path = self._folder / "voters"
         payload = _read_frame(path)
         if payload is None:
@@ -245,14 +245,14 @@ class ConsensusLog:
         except RemoteError:
             raise _unreadable(path, 0) from None
 
-    def _reconciled(self, snapshot: Snapshot | None, found: "_Replay") -> KeptLog:
+    def _reconciled(self, snapshot: Snapshot | None, found: "_Replay") -> PersistedLog:
         """Combine snapshot and log, which a crash may have left in different states."""
         if found.start.index > (0 if snapshot is None else snapshot.index):
             raise StateError(
                 f"{self._folder / 'snapshot'} is missing or older than the log, which begins after entry "
                 f"{found.start.index}; {_MEND}"
             )
-        whole = KeptLog(found.entries, found.start, snapshot)
+        whole = PersistedLog(found.entries, found.start, snapshot)
         kept = whole.reconciled()
         if snapshot is not None and kept is not whole and not found.can_give_way_to(snapshot):
             raise StateError(

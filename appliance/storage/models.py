@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.storage.arriving import Arriving
+from appliance.storage.arriving import IncomingFile
 from appliance.storage.checked import CHECK_DISK, Absent, read_checked, read_or, write_checked
 from appliance.storage.files import (
     fsync_folder,
@@ -50,9 +50,9 @@ class ModelStore:
             write_atomically(self.path(digest), (content,))
         return digest
 
-    def arriving(self) -> Arriving:
+    def arriving(self) -> IncomingFile:
         """Return a file for a model that arrives part by part."""
-        return Arriving(self._folder, self.path)
+        return IncomingFile(self._folder, self.path)
 
     def view(self, digest: Digest) -> memoryview:
         """Return a model's bytes, mapped and not checked. Raises ApplianceError if the model is not here."""
@@ -121,7 +121,7 @@ class ModelStore:
         return self._folder / (match[1] + _SUFFIX)
 
 
-class KeptUpdate(Struct, frozen=True, forbid_unknown_fields=True):
+class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     """A finished update, kept until its round is committed, so that it can be sent again to a new leader.
 
     Attributes:
@@ -146,7 +146,7 @@ class KeptUpdate(Struct, frozen=True, forbid_unknown_fields=True):
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):
     """A kept update as stored in its file. The weights are in a separate file."""
 
-    update: KeptUpdate
+    update: PendingUpdate
     weights: Digest
 
 
@@ -166,13 +166,13 @@ class UpdateStore:
         self._path = folder / "update"
         self.weights = ModelStore(folder)
 
-    def keep(self, update: KeptUpdate, weights: Digest) -> None:
+    def keep(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace the kept update, durably. Its weights have already arrived, and are not read."""
         record = _Record(msgspec.structs.replace(update, weights=NOTHING), weights)
         write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(record))
         self._remove_weights(but=weights)
 
-    def get(self) -> KeptUpdate | Absent:
+    def get(self) -> PendingUpdate | Absent:
         """Return the kept update. An unreadable one is set aside, and must be trained again."""
         beside = self._path.parent.glob(f"*{_SUFFIX}")
         record = read_checked(self._path, self._MAGIC, _record_decoder.decode, with_it=beside)

@@ -18,7 +18,7 @@ Gradients = Sequence[Tensor | None]
 """One for each parameter; None if the batch did not use the parameter."""
 
 
-class Steps(Protocol):
+class LocalOptimizer(Protocol):
     """An optimizer: changes the parameters in place."""
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
@@ -46,17 +46,17 @@ class Adam:
         self._learning_rate = learning_rate
 
     def state(self) -> dict[str, Tensor]:
-        """As ``Steps.state``: each parameter's step count (``count.N``) and moments (``first.N``, ``second.N``)."""
+        """As ``LocalOptimizer.state``: each parameter's step count (``count.N``) and moments (``first.N``, ``second.N``)."""
         all_ = {"count": self._counts, "first": self._first, "second": self._second}
         return {f"{name}.{number}": tensor for name, kept in all_.items() for number, tensor in enumerate(kept)}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """As ``Steps.restore``."""
+        """As ``LocalOptimizer.restore``."""
         for name, tensor in self.state().items():
             tensor.copy_(state[name])
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
-        """As ``Steps.step``. A parameter without a gradient stays as it is, and so do its moments."""
+        """As ``LocalOptimizer.step``. A parameter without a gradient stays as it is, and so do its moments."""
         # CUDA's kernel refuses tensors of several devices or dtypes in one call.
         groups: dict[tuple[torch.device, torch.dtype], dict[int, Tensor]] = {}
         for place, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
@@ -87,7 +87,7 @@ class Adam:
         )
 
 
-class Torch:
+class TorchOptimizer:
     """An optimizer of ``torch.optim``, as a task has made it."""
 
     def __init__(self, optimizer: "Optimizer", parameters: Sequence[nn.Parameter]) -> None:
@@ -96,7 +96,7 @@ class Torch:
         self._rates = [group["lr"] for group in optimizer.param_groups]
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
-        """As ``Steps.step``."""
+        """As ``LocalOptimizer.step``."""
         for group, learning_rate in zip(self._optimizer.param_groups, self._rates, strict=True):
             group["lr"] = learning_rate * rate
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
@@ -105,7 +105,7 @@ class Torch:
         self._optimizer.zero_grad(set_to_none=True)
 
     def state(self) -> dict[str, Tensor]:
-        """As ``Steps.state``: all numbers and tensors that the optimizer keeps for each parameter."""
+        """As ``LocalOptimizer.state``: all numbers and tensors that the optimizer keeps for each parameter."""
         found = self._optimizer.state_dict()["state"]
         return {
             f"{number}.{name}": torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64)
@@ -115,7 +115,7 @@ class Torch:
         }
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """As ``Steps.restore``."""
+        """As ``LocalOptimizer.restore``."""
         kept: dict[int, dict[str, Any]] = {}
         for place, tensor in state.items():
             number, _, name = place.partition(".")

@@ -15,9 +15,9 @@ from msgspec import Struct
 from torch import Tensor
 
 from appliance.aggregation.tensors import Array, layout_of, parse, serialise
-from appliance.trainer.adam import Steps
+from appliance.trainer.adam import LocalOptimizer
 from appliance.trainer.network import Network
-from appliance.trainer.privacy.accounting import Plan
+from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.task import Task
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import Digest, digest_of
@@ -48,7 +48,7 @@ SaveState = Callable[[Callable[[], TrainingState]], None]
 """Is called after each mini-batch, in training's thread, with a function that captures the state during the call."""
 
 
-def origin(settings: Training, threads: int, device: str, samples: Digest, plan: Plan | None = None) -> Digest:
+def origin(settings: Training, threads: int, device: str, samples: Digest, plan: PrivacyPlan | None = None) -> Digest:
     """Return a digest of everything that a training's result depends on, except its round and its base model.
 
     Args:
@@ -65,7 +65,7 @@ def samples_digest(task: Task, fingerprint: str) -> Digest:
     return f"sha256:{content.hexdigest()}"
 
 
-def capture(network: Network, steps: Steps, epoch: int, batches: int) -> TrainingState:
+def capture(network: Network, steps: LocalOptimizer, epoch: int, batches: int) -> TrainingState:
     """Return the state, with a copy of all tensors."""
     tensors = {
         **{f"{_MODEL}{name}": tensor for name, tensor in network.state().items()},
@@ -98,7 +98,7 @@ def _unpacked(name: str, array: Array) -> tuple[str, Tensor]:
     return name, torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
 
 
-def restore(state: TrainingState, network: Network, steps: Steps) -> None:
+def restore(state: TrainingState, network: Network, steps: LocalOptimizer) -> None:
     """Load a captured state into a network and its optimizer. Raises RemoteError if it doesn't fit them."""
     arrays = parse(state.tensors, layout_of(state.tensors))
     try:

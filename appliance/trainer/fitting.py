@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from appliance.trainer.adam import Adam, Gradients, Steps, Torch
+from appliance.trainer.adam import Adam, Gradients, LocalOptimizer, TorchOptimizer
 from appliance.trainer.checkpoint import TrainingState, capture, restore
 from appliance.trainer.network import Network
 from appliance.trainer.proximal import Proximal
@@ -16,7 +16,7 @@ from appliance.trainer.task import Task
 from appliance.words.settings import Training
 
 
-class Fitting:
+class TrainingLoop:
     """Trains a network in place. The same seed, rows, base, round and number of threads give the same bytes.
 
     Attributes:
@@ -31,8 +31,10 @@ class Fitting:
         self._device = network.parameters[0].device
         self.batches = len(_mini_batches(torch.arange(len(task.training)), settings.batch_size))
         chosen = task.optimizer(network.parameters, settings)
-        self._steps: Steps = (
-            Adam(network.parameters, settings.learning_rate) if chosen is None else Torch(chosen, network.parameters)
+        self._steps: LocalOptimizer = (
+            Adam(network.parameters, settings.learning_rate)
+            if chosen is None
+            else TorchOptimizer(chosen, network.parameters)
         )
         self._pull = Proximal(network.parameters, settings.proximal)
         self._at = 0, 0

@@ -32,7 +32,7 @@ Heard = Callable[[], object]
 """Is called now and then during long work, to show that it goes on."""
 
 
-class Judge:
+class Evaluator:
     """Computes the counts on a task's held-out rows. Threads may call its methods at the same time.
 
     Attributes:

@@ -11,11 +11,11 @@ from typing import NoReturn
 
 import msgspec
 
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.site.client import Ending, RoundOverError, Site, Work
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.libraries import import_problem
-from appliance.trainer.own.meanwhile import Meanwhile
+from appliance.trainer.own.meanwhile import BackgroundTrainer
 from appliance.trainer.scheduling import compute_in_background
 from appliance.trainer.session import Session
 from appliance.trainer.shared_status import SharedStatus
@@ -74,7 +74,7 @@ class _Learner:
         self._session: Session | None = None
         self._study: Study | None = None
         self._site = Site(socket)
-        self._meanwhile = Meanwhile(approvals, self._open, socket, folder, self._leave)
+        self._meanwhile = BackgroundTrainer(approvals, self._open, socket, folder, self._leave)
         self._slate = slate
         self._pid = os.getpid()
         self._is_to_end = False
@@ -100,7 +100,7 @@ class _Learner:
                 os._exit(0)
             # Only now that the thread has ended: it may have read another study's data, and msgspec crashes if two
             # threads are the first to use a type.
-            order = msgspec.convert(work.order, Order)
+            order = msgspec.convert(work.order, WorkOrder)
             if self._study is not None and self._study != order.study:
                 self._leave()  # each study has a process of its own, which gets this work again
             self._slate.present = work.number
@@ -125,7 +125,7 @@ class _Learner:
             self._meanwhile.has_read(study, self._session.own)
         return self._session
 
-    def _do(self, work: Work, order: Order) -> None:
+    def _do(self, work: Work, order: WorkOrder) -> None:
         self._approvals.require(order.study)
         session = self._open(order.study)
         trainer = session.trainer

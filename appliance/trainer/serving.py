@@ -9,7 +9,7 @@ from torch.export import Dim, ExportedProgram
 from torch.fx import GraphModule
 
 from appliance.trainer.network import Network
-from appliance.trainer.own.answering import Answers, OwnAnswer, network_of
+from appliance.trainer.own.answering import EnsembleModule, PersonalizedModel, network_of
 from appliance.trainer.task import Samples, Task
 from appliance.words.errors import OperatorError
 
@@ -22,7 +22,7 @@ _LARGEST_BATCH = 2**40
 
 
 def program_of(
-    task: Task, model: bytes, notes: Mapping[str, str], seed: int = 0, own: OwnAnswer | None = None
+    task: Task, model: bytes, notes: Mapping[str, str], seed: int = 0, own: PersonalizedModel | None = None
 ) -> bytes:
     """Return a .pt2 file with a program that takes a batch of rows, as the task's data has them, and returns answers.
 
@@ -48,7 +48,7 @@ def program_of(
     answers = Network(task, seed).load(model)
     if own is not None:
         own_network = network_of(own.kind, own.model, Network(task, seed).load)
-        answers = Answers(answers, own_network, own.part)
+        answers = EnsembleModule(answers, own_network, own.part)
     network = _Program(task, answers).train(mode=False)
     # Zeros, because the file stores the example. With an example of one row, a batch would always have to be one.
     example = torch.zeros_like(_rows(task, 3))

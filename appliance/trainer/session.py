@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import assert_never
 
 from appliance.aggregation.tensors import serialise
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.site.client import Ending
 from appliance.storage.checked import Absent
 from appliance.trainer import tasks
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.checkpoints import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
 from appliance.trainer.datasets import described
-from appliance.trainer.own.model import OwnModel
+from appliance.trainer.own.model import LocalModel
 from appliance.trainer.privacy.opening import open_account
-from appliance.trainer.trainer import Trained, Trainer
+from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.words.clock import Clock
 from appliance.words.errors import OperatorError, PrivacyError, RemoteError, StateError
 from appliance.words.ids import DataName
@@ -79,7 +79,7 @@ class Session:
         clock: Clock,
         *,
         tell_every_s: float = TELL_EVERY_S,
-        own: OwnModel | None = None,
+        own: LocalModel | None = None,
     ) -> None:
         """``checkpoint_s``: see ``Machine``; ``folder``: for the checkpoint. Raises StateError."""
         self.trainer = trainer
@@ -89,7 +89,7 @@ class Session:
         self._clock = clock
         self._tell_every_s = tell_every_s
 
-    def do(self, order: Order, fetch: Callable[[], bytes], tell: _Tell) -> Trained | None:
+    def do(self, order: WorkOrder, fetch: Callable[[], bytes], tell: _Tell) -> TrainingResult | None:
         """Do the work that the node asks for, and return the result; None if ``tell`` ended it early.
 
         ``fetch`` returns the base model. The caller must not keep the bytes: they can be as large as everything else
@@ -104,19 +104,23 @@ class Session:
             raise OperatorError(f"the study {order.study.name} learns {order.task}, and the task here is {here}")
         match order.kind:
             case "first":
-                return Trained(trainer.initial_model(None if order.base is None else fetch()), 0, b"")
+                return TrainingResult(trainer.initial_model(None if order.base is None else fetch()), 0, b"")
             case "describe":
-                return Trained(serialise({}, ()), trainer.samples, trainer.sums().encode() if order.columns else b"")
+                return TrainingResult(
+                    serialise({}, ()), trainer.samples, trainer.sums().encode() if order.columns else b""
+                )
             case "judge":
                 counts = trainer.judge(fetch(), telling.stop, telling).encode()
                 kept = trainer.judge_rest(telling.stop, telling)
-                return None if telling.stop.is_set() else Trained(serialise({}, ()), trainer.samples, counts, kept)
+                return (
+                    None if telling.stop.is_set() else TrainingResult(serialise({}, ()), trainer.samples, counts, kept)
+                )
             case "train":
                 return self._train(order, fetch, telling)
             case _:
                 assert_never(order.kind)
 
-    def _train(self, order: Order, fetch: Callable[[], bytes], telling: "_Telling") -> Trained | None:
+    def _train(self, order: WorkOrder, fetch: Callable[[], bytes], telling: "_Telling") -> TrainingResult | None:
         epochs, checkpoint_s = order.study.training.epochs, self._checkpoint_s
         training = TrainingId(order.round, order.base or "", self.trainer.origin)
         resume = self._left_off(training) if checkpoint_s else None

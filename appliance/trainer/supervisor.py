@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from appliance.rounds.retry import Retry
+from appliance.rounds.retry import Backoff
 from appliance.site.client import Site
 from appliance.systemd.notify import Notifier
 from appliance.trainer.approvals import Approvals
@@ -97,7 +97,7 @@ class Supervised:
         self._process: int | None = None
         self._kill_at = self._moved_at = 0.0
         self._beats = -1
-        self._retry = Retry(first_s=1.0, most_s=60.0)
+        self._retry = Backoff(first_s=1.0, most_s=60.0)
 
     def look(self, now: Monotonic, *, is_to_end: bool) -> bool:
         """Start, end or replace the process if necessary; return whether one is running."""

@@ -19,14 +19,14 @@ from appliance.aggregation.tensors import serialise, size_of
 from appliance.aggregation.validation import is_finite
 from appliance.trainer.checkpoint import SaveState, TrainingState, origin, samples_digest
 from appliance.trainer.device import device_of
-from appliance.trainer.fitting import Fitting, denormals_flushed, seed_all, seed_of
-from appliance.trainer.judging import LEAST_CASES, Heard, Judge
+from appliance.trainer.fitting import TrainingLoop, denormals_flushed, seed_all, seed_of
+from appliance.trainer.judging import LEAST_CASES, Evaluator, Heard
 from appliance.trainer.network import Network
 from appliance.trainer.privacy.accounting import COLUMNS
-from appliance.trainer.privacy.fitting import PrivateFitting
+from appliance.trainer.privacy.fitting import DpSgdLoop
 from appliance.trainer.privacy.ledger import Account
 from appliance.trainer.privacy.opening import require_apart
-from appliance.trainer.privacy.telling import RowsJudge, described, tells_quality, with_noise
+from appliance.trainer.privacy.telling import PerSampleEvaluator, described, tells_quality, with_noise
 from appliance.trainer.task import Task, fingerprint
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import Digest, digest_of
@@ -37,7 +37,7 @@ Progress = Callable[[int, float], None]
 """Is called after each mini-batch, in training's thread, with the epoch, from 0, and the share of it that is done."""
 
 
-class Trained(Struct, frozen=True):
+class TrainingResult(Struct, frozen=True):
     """The result of one site's training in one round.
 
     Attributes:
@@ -93,7 +93,7 @@ class Trainer:
         self.device = device_of(machine)
         self.task = task
         self._account = account
-        self.judging = Judge(task, self.device, machine.threads, settings.batch_size)
+        self.judging = Evaluator(task, self.device, machine.threads, settings.batch_size)
         self._tells_part = tells_part and account is None  # the noise of a privacy budget protects rows better
         rows = min(len(task.held_out), MOST_CASES)
         told = torch.from_numpy(part_of(rows)) if self._tells_part else torch.arange(rows)
@@ -103,7 +103,7 @@ class Trainer:
         self.network = Network(task, settings.seed, self.device)
         if account is not None:
             require_apart(task, self.network.module)
-            self._telling = RowsJudge(task, self.device, machine.threads, settings.batch_size)
+            self._telling = PerSampleEvaluator(task, self.device, machine.threads, settings.batch_size)
             self._may_tell = tells_quality(account.plan)
         self.samples = len(task.training) if account is None else account.plan.rows
         self.layout = self.network.layout
@@ -181,7 +181,7 @@ class Trainer:
         resume: TrainingState | None = None,
         checkpoint: SaveState | None = None,
         heard: Heard | None = None,
-    ) -> Trained | None:
+    ) -> TrainingResult | None:
         """Judge a base model, then train from it.
 
         Args:
@@ -228,11 +228,11 @@ class Trainer:
         weights = self.network.content()
         if self._account is not None:
             self._account.pay_round(digest_of(weights))
-        return Trained(weights, self.samples, counts.encode(), kept)
+        return TrainingResult(weights, self.samples, counts.encode(), kept)
 
-    def _fitting(self, round_: int) -> Fitting:
+    def _fitting(self, round_: int) -> TrainingLoop:
         what = self.task, self.network, self._settings, round_
-        return PrivateFitting(*what, self._account) if self._account else Fitting(*what)
+        return DpSgdLoop(*what, self._account) if self._account else TrainingLoop(*what)
 
     def fit(self, round_: int, stop: Event, progress: Progress | None = None, heard: Heard | None = None) -> bool:
         """Train the network with the task's own loop; return whether the loop finished."""
@@ -304,7 +304,7 @@ class Trainer:
     def judge(self, model: bytes, stop: Event | None = None, heard: Heard | None = None) -> Counts:
         """Return the counts of a model on this site's held-out rows, as far as other sites may know them.
 
-        ``stop`` and ``heard``: as ``Judge.count``.
+        ``stop`` and ``heard``: as ``Evaluator.count``.
 
         Raises RemoteError if the model doesn't have this layout, and OperatorError if the task's answers can't be
         counted.

@@ -7,9 +7,9 @@ from appliance.raft.membership import Membership
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.studies import Studies
 from appliance.words.ids import Digest, NodeName, Term
-from appliance.words.locked_sums import Roster
+from appliance.words.locked_sums import Cohort
 from appliance.words.models import Metrics, SampleTotal
-from appliance.words.requests import Demanded
+from appliance.words.requests import SignedRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +17,7 @@ class Unmasked:
     """This node's own result for a committed masked sum.
 
     Attributes:
-        cohort: the id of the sum's ``Roster``.
+        cohort: the id of the sum's ``Cohort``.
         digest: of the model; None if the sum is invalid.
         metrics: of the round's base model.
     """
@@ -44,12 +44,12 @@ class Observations:
     """
 
     node: NodeName
-    is_signed: Callable[[Demanded], bool]
-    is_current: Callable[[Demanded], bool]
+    is_signed: Callable[[SignedRequest], bool]
+    is_current: Callable[[SignedRequest], bool]
     founding_protocol: int = 1
     stored: Container[Digest] = frozenset()
     live: Container[NodeName] = frozenset()
-    cohort: Roster | None = None
+    cohort: Cohort | None = None
     unmasked: Unmasked | None = None
     update: FinishedUpdate | None = None
     waited_s: float = 0.0

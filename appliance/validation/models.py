@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.aggregator import ASKED_FOR
-from appliance.rounds.best import Judged
+from appliance.rounds.best import EvaluatedModel
 from appliance.rounds.studies import StudyState
 from appliance.validation.context import Context, Unmasked
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require, wait_for
-from appliance.words.models import GlobalModel, LockedSum
+from appliance.words.models import GlobalModel, MaskedSum
 from appliance.words.protocol import SIGNED_CHANGES, fitted
 from appliance.words.quorum import blocking_set
 from appliance.words.requests import AuthorizeRollback
@@ -25,7 +25,7 @@ DEADLINE_FRACTION = 0.9
 """A follower applies an entry later than the leader, so its timer for the same deadline is a little shorter."""
 
 
-def validate_masked_sum(entry: LockedSum, context: Context) -> None:
+def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
     """Accept the sum of the cohort that this node has verified for the next round."""
     study, local = _study(entry.study, context), context.local
     agenda = context.studies.agenda(study)
@@ -39,7 +39,7 @@ def validate_masked_sum(entry: LockedSum, context: Context) -> None:
     # Only share holders can verify the seeds that unmask the sum, so every quorum must contain a correct one.
     needed = blocking_set(len(context.membership.voters), context.membership.liars)
     require(len(context.membership.voters.keys() & cohort.holders) >= needed, "it has too few share holders")
-    expected = LockedSum(
+    expected = MaskedSum(
         study=cohort.study,
         round=cohort.round,
         term=context.term,
@@ -110,7 +110,7 @@ def _study(name: str, context: Context) -> StudyState:
     return context.studies.by_name[name]
 
 
-def _expect_unmasked(expected: GlobalModel, masked: LockedSum, context: Context) -> GlobalModel:
+def _expect_unmasked(expected: GlobalModel, masked: MaskedSum, context: Context) -> GlobalModel:
     own = _unmasked(masked, context)
     if own.digest is None:
         raise InvalidEntryError("the round's sum is invalid")
@@ -127,7 +127,7 @@ def _expect_unmasked(expected: GlobalModel, masked: LockedSum, context: Context)
     )
 
 
-def _expect_sealed(entry: GlobalModel, expected: GlobalModel, agenda: Agenda, context: Context) -> GlobalModel:
+def _expect_sealed(entry: GlobalModel, expected: GlobalModel, agenda: RoundPlan, context: Context) -> GlobalModel:
     """Only the leader sees sealed updates, so what follows from them has bounds and no verifier."""
     needed = agenda.study.updates_needed(expected.members)
     # A site that refuses the study during a round may have sent its update before.
@@ -148,7 +148,7 @@ def _expect_sealed(entry: GlobalModel, expected: GlobalModel, agenda: Agenda, co
 
 
 def _expect_rollback(
-    entry: GlobalModel, expected: GlobalModel, study: StudyState, agenda: Agenda, context: Context
+    entry: GlobalModel, expected: GlobalModel, study: StudyState, agenda: RoundPlan, context: Context
 ) -> GlobalModel:
     target = study.lineage.at(entry.rolled_back_to or 0)
     if target is None:
@@ -173,7 +173,7 @@ def _expect_rollback(
 
 
 def _expect_rollback_to_best(
-    entry: GlobalModel, expected: GlobalModel, study: StudyState, agenda: Agenda, context: Context
+    entry: GlobalModel, expected: GlobalModel, study: StudyState, agenda: RoundPlan, context: Context
 ) -> GlobalModel:
     masked, race = agenda.locked, study.lineage.race
     if masked is None:
@@ -186,36 +186,36 @@ def _expect_rollback_to_best(
     because = ""
     if entry.judged is not None and agenda.kind != "judge":
         absent, members = (None, 1) if masked is None else (frozenset(masked.absent), masked.voters)
-        head = Judged(expected.version - 1, agenda.base, entry.judged, absent, members)
+        head = EvaluatedModel(expected.version - 1, agenda.base, entry.judged, absent, members)
         because = race.fallen(head, agenda.study.aggregation.most_drop)
     is_best = race.judged is not None and race.judged.version == entry.rolled_back_to
     require(because and is_best, "the metrics do not call for a rollback to this version")
     return replace(expected, because=because)
 
 
-def _validate_abandoned(masked: LockedSum, agenda: Agenda, context: Context) -> None:
+def _validate_abandoned(masked: MaskedSum, agenda: RoundPlan, context: Context) -> None:
     """A round may end without its sum if that is invalid, or was not committed as a model by the deadline."""
     own = context.local.unmasked
     is_invalid = own is not None and own.cohort == masked.roster and own.digest is None
     wait_for(is_invalid or _is_overdue(agenda, context), "the round's sum may still give a model")
 
 
-def _unmasked(masked: LockedSum, context: Context) -> Unmasked:
+def _unmasked(masked: MaskedSum, context: Context) -> Unmasked:
     own = context.local.unmasked
     if own is None or own.cohort != masked.roster:
         raise UnverifiedEntryError("this node has not unmasked the round's sum")
     return own
 
 
-def _is_overdue(agenda: Agenda, context: Context) -> bool:
+def _is_overdue(agenda: RoundPlan, context: Context) -> bool:
     return context.local.waited_s >= DEADLINE_FRACTION * agenda.study.rounds.deadline_s
 
 
-def _budget(agenda: Agenda) -> float:
+def _budget(agenda: RoundPlan) -> float:
     return agenda.study.privacy.epsilon or 0.0
 
 
-def _validate_epsilon(epsilon: float, spent: float, agenda: Agenda) -> None:
+def _validate_epsilon(epsilon: float, spent: float, agenda: RoundPlan) -> None:
     require(spent <= epsilon <= max(spent, _budget(agenda)), "its epsilon is below what was spent, or above the budget")
 
 

@@ -3,10 +3,10 @@
 from appliance.validation.context import Context
 from appliance.validation.rules import require, wait_for
 from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, news_in
-from appliance.words.requests import AcceptProtocol, AddMember, Demanded, Promote, ProtocolUpgrade, read_demand
+from appliance.words.requests import AcceptProtocol, AddMember, Promote, ProtocolUpgrade, SignedRequest, read_demand
 
 
-def validate_request(signed: Demanded, context: Context) -> None:
+def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, once."""
     require(context.local.is_signed(signed), "the site that asks has not signed this")
     request = read_demand(signed)

@@ -14,19 +14,19 @@ from appliance.validation.requests import validate_request, validate_upgrade
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require
 from appliance.words.entries import read_entry
 from appliance.words.errors import RemoteError
-from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, Demanded, ProtocolUpgrade
+from appliance.words.models import GlobalModel, MaskedSum
+from appliance.words.requests import CommittedChange, ProtocolUpgrade, SignedRequest
 
 
-def is_well_formed(data: bytes, is_signed: Callable[[Demanded], bool]) -> bool:
+def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:
     """Tell whether a data entry may enter the log at all. This needs no state, so every node answers the same."""
     try:
         found = read_entry(data)
     except RemoteError:
         return False
-    if isinstance(found, Demanded):
+    if isinstance(found, SignedRequest):
         return is_signed(found)
-    return isinstance(found, GlobalModel | LockedSum | ProtocolUpgrade)
+    return isinstance(found, GlobalModel | MaskedSum | ProtocolUpgrade)
 
 
 def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objection | None:
@@ -63,9 +63,9 @@ def _validate_entry(entry: Entry, context: Context) -> None:
     match found:
         case ProtocolUpgrade():
             validate_upgrade(found, context)
-        case Demanded():
+        case SignedRequest():
             validate_request(found, context)
-        case LockedSum():
+        case MaskedSum():
             validate_masked_sum(found, context)
         case GlobalModel():
             validate_model(found, context)
@@ -83,11 +83,11 @@ def _advance(context: Context, entry: Entry) -> Context:
         studies.members_changed(membership.names, membership.learners)
         return replace(context, studies=studies)
     match studies.read(entry.data):
-        case Committed() as request:
+        case CommittedChange() as request:
             studies.apply(request)
         case ProtocolUpgrade() as upgrade:
             studies.upgrade(upgrade)
-        case LockedSum() as masked:
+        case MaskedSum() as masked:
             studies.lock(masked)
             local = replace(local, waited_s=0.0)
         case GlobalModel() as model:

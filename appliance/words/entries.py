@@ -3,14 +3,14 @@
 import msgspec
 
 from appliance.words.errors import RemoteError
-from appliance.words.models import GlobalModel, LockedSum
-from appliance.words.requests import Committed, Demanded, Part, ProtocolUpgrade
+from appliance.words.models import GlobalModel, MaskedSum
+from appliance.words.requests import CommittedChange, LegacyEntryPart, ProtocolUpgrade, SignedRequest
 
-Said = GlobalModel | LockedSum | Demanded | Committed | Part | ProtocolUpgrade
+Said = GlobalModel | MaskedSum | SignedRequest | CommittedChange | LegacyEntryPart | ProtocolUpgrade
 
 _decoder: msgspec.msgpack.Decoder[Said] = msgspec.msgpack.Decoder(Said)
-_whole_decoder: msgspec.msgpack.Decoder[GlobalModel | LockedSum | Committed]
-_whole_decoder = msgspec.msgpack.Decoder(GlobalModel | LockedSum | Committed)
+_whole_decoder: msgspec.msgpack.Decoder[GlobalModel | MaskedSum | CommittedChange]
+_whole_decoder = msgspec.msgpack.Decoder(GlobalModel | MaskedSum | CommittedChange)
 
 
 def read_entry(data: bytes) -> Said:
@@ -21,7 +21,7 @@ def read_entry(data: bytes) -> Said:
         raise RemoteError("no entry that this version knows") from None
 
 
-def read_whole(data: bytes) -> GlobalModel | LockedSum | Committed:
+def read_whole(data: bytes) -> GlobalModel | MaskedSum | CommittedChange:
     """Return what parts that were put together say. Raises RemoteError if this version can't read it."""
     try:
         return _whole_decoder.decode(data)

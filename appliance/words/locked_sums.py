@@ -1,6 +1,6 @@
 """The messages by which the members of a cluster add up updates that nobody can read (``appliance.exchange.sum``).
 
-A ``Roster`` is a statement of the leader. An ``Unlock`` goes to the leader in an envelope, all others without one.
+A ``Cohort`` is a statement of the leader. An ``UnmaskShares`` goes to the leader in an envelope, all others without one.
 """
 
 import hashlib
@@ -13,13 +13,13 @@ from appliance.words.fields import ExchangeKey, Message, ReplySecret
 from appliance.words.ids import Digest, NodeName, Round, StudyName, Term
 
 RosterId = Annotated[bytes, Meta(min_length=32, max_length=32)]
-"""SHA-256 of a label and the encoded ``Roster``."""
+"""SHA-256 of a label and the encoded ``Cohort``."""
 Names = Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
 HeldShare = Annotated[bytes, Meta(min_length=98, max_length=98)]
 """SHA-256 of a lock, and a share of it."""
 
 
-class Roster(Message, frozen=True, tag="Roster"):
+class Cohort(Message, frozen=True, tag="Roster"):
     """The sites whose updates are to be added up, and the holders of shares of their locks
     (``appliance.exchange.sum``).
 
@@ -51,8 +51,8 @@ class Roster(Message, frozen=True, tag="Roster"):
         return hashlib.sha256(b"p2pfl-node/roster/1\0" + msgspec.msgpack.encode(self)).digest()
 
 
-class SumKey(Message, frozen=True, tag="SumKey"):
-    """The sender's keys for one roster. Each member of the roster answers with a ``SumShare``.
+class AdvertiseKeys(Message, frozen=True, tag="SumKey"):
+    """The sender's keys for one roster. Each member of the roster answers with a ``SeedShare``.
 
     Attributes:
         kem_key: an ML-KEM-768 key (FIPS 203): messages recorded today stay sealed against quantum computers.
@@ -63,11 +63,11 @@ class SumKey(Message, frozen=True, tag="SumKey"):
     kem_key: Annotated[bytes, Meta(min_length=1184, max_length=1184)]
 
 
-class SumShare(Message, frozen=True, tag="SumShare"):
-    """A member's answer to a ``SumKey``: the receiver's share of its lock.
+class SeedShare(Message, frozen=True, tag="SumShare"):
+    """A member's answer to a ``AdvertiseKeys``: the receiver's share of its lock.
 
     Attributes:
-        public_key: the sender's own, as in its ``SumKey``.
+        public_key: the sender's own, as in its ``AdvertiseKeys``.
         kem: a secret for the receiver's ``kem_key``.
         sealed: the share, and the SHA-256 by which the lock can be recognised.
     """
@@ -78,7 +78,7 @@ class SumShare(Message, frozen=True, tag="SumShare"):
     sealed: Annotated[bytes, Meta(min_length=114, max_length=114)]
 
 
-class SumHeld(Message, frozen=True, tag="SumHeld"):
+class SharesStored(Message, frozen=True, tag="SumHeld"):
     """The sender, whose update is not in the sum, holds a share of each lock durably."""
 
     term: Term
@@ -86,7 +86,7 @@ class SumHeld(Message, frozen=True, tag="SumHeld"):
     roster: RosterId
 
 
-class SumStuck(Message, frozen=True, tag="SumStuck"):
+class SharesMissing(Message, frozen=True, tag="SumStuck"):
     """The sender has no share of these members' locks, or a false one."""
 
     term: Term
@@ -95,32 +95,32 @@ class SumStuck(Message, frozen=True, tag="SumStuck"):
     missing: Names
 
 
-class Masked(Message, frozen=True, tag="Masked"):
+class MaskedUpdate(Message, frozen=True, tag="Masked"):
     """A member's masked update: noise to everybody, until all masked updates are added and their locks removed."""
 
     roster: RosterId
     numbers: memoryview
 
 
-class Taken(Message, frozen=True, tag="Taken"):
+class MaskedUpdateAck(Message, frozen=True, tag="Taken"):
     """The leader has the receiver's masked update."""
 
     roster: RosterId
 
 
-class Locks(Message, frozen=True, tag="Locks"):
-    """The locks of a committed sum, joined in the order of its members; sealed under the secret of an ``Unlock``."""
+class SelfMaskSeeds(Message, frozen=True, tag="Locks"):
+    """The locks of a committed sum, joined in the order of its members; sealed under the secret of an ``UnmaskShares``."""
 
     roster: RosterId
     sealed: Annotated[bytes, Meta(max_length=65_536)]
 
 
-class Unlock(Message, frozen=True, tag="Unlock"):
+class UnmaskShares(Message, frozen=True, tag="Unlock"):
     """A holder's part of what opens a committed sum.
 
     Attributes:
         lock: the sender's own; empty if its update is not in the sum.
-        shares: of each member's lock, in the members' order, as ``SumShare.sealed`` had them.
+        shares: of each member's lock, in the members' order, as ``SeedShare.sealed`` had them.
         reply_secret: the answer is sealed under it.
     """
 

@@ -19,7 +19,7 @@ KNOWN: dict[MetricName, Better] = {
 """What the cluster can compute for every classification; for other tasks it knows the loss, and maybe an accuracy."""
 
 
-class Measure(Struct, frozen=True):
+class MetricSpec(Struct, frozen=True):
     """One number of a model's metrics.
 
     Attributes:
@@ -46,8 +46,8 @@ class Measure(Struct, frozen=True):
         return present - former if self.better == "higher" else former - present
 
 
-ACCURACY = Measure("accuracy", "higher")
-LOSS = Measure("loss", "lower")
+ACCURACY = MetricSpec("accuracy", "higher")
+LOSS = MetricSpec("loss", "lower")
 
 
 def by_chance(share: float, rows: float) -> float:

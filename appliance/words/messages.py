@@ -1,8 +1,8 @@
 """The typed messages of the mesh, and their encoding (msgpack).
 
 What every node may read travels as it is (``MeshMessage``). What the leader says to all is signed with its node
-certificate (``Signed`` around ``LeaderStatement``). What only one recipient may read is the content of an envelope
-(``ToLeader`` and ``ToParticipant``; the envelope itself is a ``Sealed``). Paper: "all messages are broadcast; an
+certificate (``SignedStatement`` around ``LeaderStatement``). What only one recipient may read is the content of an envelope
+(``ToLeader`` and ``ToParticipant``; the envelope itself is a ``EnvelopeMessage``). Paper: "all messages are broadcast; an
 encrypted one only its recipient can read".
 
 What may be as large as a model is the last field of its message, and encoded without a copy (``words.parts``).
@@ -16,10 +16,20 @@ from msgspec import Meta, Struct, field
 from appliance.words.errors import RemoteError
 from appliance.words.fields import Message, ReplySecret
 from appliance.words.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
-from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
+from appliance.words.locked_sums import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 from appliance.words.models import Encoding, Epsilon, RoundKind, SampleCount, WallTime
 from appliance.words.parts import NOTHING, Content
-from appliance.words.requests import Demanded, ProtocolNumber, Request
+from appliance.words.requests import ProtocolNumber, Request, SignedRequest
 from appliance.words.sites import Absence
 
 T = TypeVar("T")
@@ -42,7 +52,7 @@ Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 # --- what the leader says to all, signed -----------------------------------------------------------------------------
 
 
-class Announcement(Message, frozen=True, tag="Announcement"):
+class LeaderKeyAnnouncement(Message, frozen=True, tag="Announcement"):
     """The leader's fresh public key, to which everything for it is sealed."""
 
     cluster: str
@@ -52,7 +62,7 @@ class Announcement(Message, frozen=True, tag="Announcement"):
     public_key: PublicKey
 
 
-class SealedTerms(Struct, frozen=True, forbid_unknown_fields=True):
+class SealingParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """How the updates of a round are to be sealed.
 
     Attributes:
@@ -67,7 +77,7 @@ class SealedTerms(Struct, frozen=True, forbid_unknown_fields=True):
     encoding: Encoding
 
 
-class Opening(Message, frozen=True, tag="Opening"):
+class RoundAnnouncement(Message, frozen=True, tag="Opening"):
     """A round of a study is open on a base model; repeated each second or so with the round's progress.
 
     Attributes:
@@ -92,16 +102,16 @@ class Opening(Message, frozen=True, tag="Opening"):
     expected: Count
     quorum: Count
     deadline_s: Seconds
-    sealed: SealedTerms | None
+    sealed: SealingParameters | None
     absent: dict[NodeName, Absence] = field(default_factory=dict)
     training: tuple[NodeName, ...] = ()
     kind: RoundKind = "train"
 
 
-class Proposed(Message, frozen=True, tag="Proposed"):
+class ModelProposal(Message, frozen=True, tag="Proposed"):
     """An aggregated model, or a locked sum, that a quorum must store before it is committed (invariant 3).
 
-    The bytes may travel beside it (``Signed.body``): a model's are sealed under the round key that came with each
+    The bytes may travel beside it (``SignedStatement.body``): a model's are sealed under the round key that came with each
     receipt, a locked sum's are not. A node that can't use the bytes asks for them by digest.
 
     Attributes:
@@ -118,19 +128,19 @@ class Proposed(Message, frozen=True, tag="Proposed"):
     kind: Literal["model", "sum", "opened", "earlier"] = "model"
 
 
-LeaderStatement = Announcement | Opening | Roster | Proposed
+LeaderStatement = LeaderKeyAnnouncement | RoundAnnouncement | Cohort | ModelProposal
 
 # --- what every node may read ----------------------------------------------------------------------------------------
 
 
-class Signed(Message, frozen=True, tag="Signed"):
+class SignedStatement(Message, frozen=True, tag="Signed"):
     """A leader's statement with the signature of its node certificate over ``payload``.
 
     Attributes:
         payload: an encoded ``LeaderStatement``.
         certificate: the signer's certificate, DER.
         signature: ECDSA P-256 with SHA-256.
-        body: for a ``Proposed``, the bytes that it names, or empty; authenticated by the digest in the payload.
+        body: for a ``ModelProposal``, the bytes that it names, or empty; authenticated by the digest in the payload.
     """
 
     payload: Annotated[bytes, Meta(max_length=65_536)]
@@ -139,14 +149,14 @@ class Signed(Message, frozen=True, tag="Signed"):
     body: memoryview = NOTHING
 
 
-class Sealed(Message, frozen=True, tag="Sealed"):
+class EnvelopeMessage(Message, frozen=True, tag="Sealed"):
     """An envelope. Its header has the id of the key that opens it; nothing in it names the sender."""
 
     envelope: memoryview
 
 
-class Stored(Message, frozen=True, tag="Stored"):
-    """The sender holds these model bytes durably (answer to a ``Proposed``)."""
+class ModelStoredAck(Message, frozen=True, tag="Stored"):
+    """The sender holds these model bytes durably (answer to a ``ModelProposal``)."""
 
     term: Term
     round: Round
@@ -154,14 +164,14 @@ class Stored(Message, frozen=True, tag="Stored"):
 
 
 class Participation(Message, frozen=True, tag="Participation"):
-    """The answer to each ``Opening``: why the leader should not wait for the sender's update; None if it should."""
+    """The answer to each ``RoundAnnouncement``: why the leader should not wait for the sender's update; None if it should."""
 
     term: Term
     round: Round
     absence: Absence | None = None
 
 
-class Finished(Message, frozen=True, tag="Finished"):
+class UpdateReady(Message, frozen=True, tag="Finished"):
     """The sender's update for a round is finished, and waits until all may be sent.
 
     Attributes:
@@ -173,13 +183,13 @@ class Finished(Message, frozen=True, tag="Finished"):
     epsilon: Epsilon = 0.0
 
 
-class Leaving(Message, frozen=True, tag="Leaving"):
+class ShutdownNotice(Message, frozen=True, tag="Leaving"):
     """The sender stops, and says why, so that the others need not guess."""
 
     reason: Literal["stopped", "disk"]
 
 
-class Condition(Message, frozen=True, tag="Condition"):
+class NodeReport(Message, frozen=True, tag="Condition"):
     """What the sender reports about itself, for the operators of all sites.
 
     Attributes:
@@ -203,7 +213,7 @@ class Condition(Message, frozen=True, tag="Condition"):
     is_service: bool = False
 
 
-class ModelWanted(Message, frozen=True, tag="ModelWanted"):
+class DirectModelRequest(Message, frozen=True, tag="ModelWanted"):
     """The sender lacks a model's bytes. It is the leader, or a member without which a new leader can't commit anything.
 
     A node that is asked and has the bytes seals them to this fresh key.
@@ -213,20 +223,20 @@ class ModelWanted(Message, frozen=True, tag="ModelWanted"):
     public_key: PublicKey
 
 
-class ResignWanted(Message, frozen=True, tag="ResignWanted"):
+class ResignRequest(Message, frozen=True, tag="ResignWanted"):
     """An operator asks the leader of this term to hand over."""
 
     term: Term
 
 
-class Asked(Message, frozen=True, tag="Asked"):
+class ForwardedRequest(Message, frozen=True, tag="Asked"):
     """An operator of the sender asks for what only the leader can do; repeated until it answers."""
 
     id: RequestId
-    request: Request | Demanded
+    request: Request | SignedRequest
 
 
-class Answered(Message, frozen=True, tag="Answered"):
+class ForwardedReply(Message, frozen=True, tag="Answered"):
     """The leader's answer: why it refuses; empty if the request is done."""
 
     id: RequestId
@@ -244,10 +254,10 @@ class UpgradeSigned(Message, frozen=True, tag="UpgradeSigned"):
     """A member's signed ``AcceptProtocol``."""
 
     term: Term
-    signed: Demanded
+    signed: SignedRequest
 
 
-class SnapshotWanted(Message, frozen=True, tag="SnapshotWanted"):
+class SnapshotRequest(Message, frozen=True, tag="SnapshotWanted"):
     """The sender lacks entries that the leader's log no longer has, so it asks for a snapshot."""
 
     term: Term
@@ -260,13 +270,13 @@ class SnapshotReply(Message, frozen=True, tag="SnapshotReply"):
     snapshot: bytes
 
 
-class HandedOn(Message, frozen=True, tag="HandedOn"):
+class RelayedEnvelope(Message, frozen=True, tag="HandedOn"):
     """An envelope for the leader on its way along a stem of peers: the receiver hands it on, or delivers it."""
 
     envelope: memoryview
 
 
-class TokenWanted(Message, frozen=True, tag="TokenWanted"):
+class TokenRequest(Message, frozen=True, tag="TokenWanted"):
     """A member asks the leader to sign, blindly, the one token with which its update of this round may count."""
 
     term: Term
@@ -274,7 +284,7 @@ class TokenWanted(Message, frozen=True, tag="TokenWanted"):
     blinded: TokenBytes
 
 
-class TokenSigned(Message, frozen=True, tag="TokenSigned"):
+class TokenReply(Message, frozen=True, tag="TokenSigned"):
     """The leader's blind signature over what the member sent, for that member alone."""
 
     term: Term
@@ -288,26 +298,36 @@ class Revocations(Message, frozen=True, tag="Revocations"):
     content: Annotated[bytes, Meta(max_length=65_536)]
 
 
-ExchangeMessage = TokenWanted | TokenSigned | SumKey | SumShare | SumHeld | SumStuck | Masked | Taken | Locks
+ExchangeMessage = (
+    TokenRequest
+    | TokenReply
+    | AdvertiseKeys
+    | SeedShare
+    | SharesStored
+    | SharesMissing
+    | MaskedUpdate
+    | MaskedUpdateAck
+    | SelfMaskSeeds
+)
 """Messages that belong to one exchange alone (``appliance.exchange``)."""
 
 MeshMessage = (
-    Signed
-    | Sealed
-    | Stored
+    SignedStatement
+    | EnvelopeMessage
+    | ModelStoredAck
     | Participation
-    | Finished
-    | Leaving
-    | Condition
-    | ModelWanted
-    | ResignWanted
-    | Asked
-    | Answered
+    | UpdateReady
+    | ShutdownNotice
+    | NodeReport
+    | DirectModelRequest
+    | ResignRequest
+    | ForwardedRequest
+    | ForwardedReply
     | UpgradeWanted
     | UpgradeSigned
-    | SnapshotWanted
+    | SnapshotRequest
     | SnapshotReply
-    | HandedOn
+    | RelayedEnvelope
     | ExchangeMessage
     | Revocations
 )
@@ -321,7 +341,7 @@ class Update(Message, frozen=True, tag="Update"):
     Attributes:
         nonce, token: the only token that the author has for this round (``appliance.exchange.sealed.tokens``).
         counts: how good the round's base is on the held-out rows of this site (``appliance.aggregation.counts``).
-        encoding: of ``weights``; what the round's ``Opening`` says, or the update is refused.
+        encoding: of ``weights``; what the round's ``RoundAnnouncement`` says, or the update is refused.
     """
 
     update_id: UpdateId
@@ -345,7 +365,7 @@ class ModelRequest(Message, frozen=True, tag="ModelRequest"):
     reply_secret: ReplySecret
 
 
-ToLeader = Update | ModelRequest | Unlock
+ToLeader = Update | ModelRequest | UnmaskShares
 
 
 class Receipt(Message, frozen=True, tag="Receipt"):

@@ -139,7 +139,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), LATEST))
 
 
-class LockedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
+class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
     """A round's updates, added up and still locked. Once this is committed, the members open it, and no other sum of
     the round.
 

@@ -25,7 +25,7 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     first: FirstModel
 
 
-class Decide(_Request, frozen=True, tag="Decide"):
+class SetApproval(_Request, frozen=True, tag="Decide"):
     """A site approves a study, or refuses to take part (any more). ``digest``: of the study that its operator saw."""
 
     study: StudyName
@@ -33,7 +33,7 @@ class Decide(_Request, frozen=True, tag="Decide"):
     approves: bool
 
 
-class Steer(_Request, frozen=True, tag="Steer"):
+class SetStudyState(_Request, frozen=True, tag="Steer"):
     """Have a study pause, go on, or end; or delete it with its models."""
 
     study: StudyName
@@ -87,11 +87,13 @@ class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
     term: Term
 
 
-Change = StartStudy | Decide | Steer | RemoveMember | AddMember | Promote | AuthorizeRollback | AcceptProtocol
+Change = (
+    StartStudy | SetApproval | SetStudyState | RemoveMember | AddMember | Promote | AuthorizeRollback | AcceptProtocol
+)
 """What a site signs."""
 
 
-class Demand(Struct, frozen=True, forbid_unknown_fields=True):
+class SiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """What a site's operators want, as its node signs it.
 
     Attributes:
@@ -104,15 +106,15 @@ class Demand(Struct, frozen=True, forbid_unknown_fields=True):
     change: Change
 
 
-_demand_decoder = msgspec.msgpack.Decoder(Demand)
+_demand_decoder = msgspec.msgpack.Decoder(SiteRequest)
 
 
-class Demanded(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
+class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
     """A demand in the consensus log. No leader can make one up in a site's name.
 
     Attributes:
         at: the leader's wall clock; a record, never compared.
-        content: the encoded ``Demand``.
+        content: the encoded ``SiteRequest``.
         certificate: of the site's node (DER).
     """
 
@@ -122,7 +124,7 @@ class Demanded(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
     signature: Annotated[bytes, Meta(max_length=80)]
 
 
-def read_demand(demanded: Demanded) -> Demand:
+def read_demand(demanded: SignedRequest) -> SiteRequest:
     """Return the demand, without a check of its signature. Raises RemoteError if it can't be read."""
     try:
         return _demand_decoder.decode(demanded.content)
@@ -138,16 +140,16 @@ class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="Prot
     """
 
     protocol: ProtocolNumber
-    signatures: Annotated[dict[NodeName, Demanded], Meta(max_length=1000)]
+    signatures: Annotated[dict[NodeName, SignedRequest], Meta(max_length=1000)]
 
 
-class Committed(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="Committed"):
+class CommittedChange(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="Committed"):
     """A committed change. Version 0.1 wrote changes into the log in this form, without a signature.
 
     Attributes:
         by: the node whose operator asked for it.
         at: the leader's wall clock; a record, never compared.
-        number: of the ``Demand``, where there was one.
+        number: of the ``SiteRequest``, where there was one.
     """
 
     request: RequestId
@@ -157,8 +159,8 @@ class Committed(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     number: int = 0
 
 
-class Part(Struct, frozen=True, forbid_unknown_fields=True, tag="Part"):
-    """A part of an encoded ``Committed`` or ``GlobalModel``, as logs of earlier versions have them. Only read.
+class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part"):
+    """A part of an encoded ``CommittedChange`` or ``GlobalModel``, as logs of earlier versions have them. Only read.
 
     Attributes:
         request: 16 zero bytes for a model: a leader proposes one at a time.
@@ -177,7 +179,7 @@ class RollBack(_Request, frozen=True, tag="RollBack"):
     version: Version
 
 
-class Guard(_Request, frozen=True, tag="Guard"):
+class EnableBft(_Request, frozen=True, tag="Guard"):
     """Make the cluster withstand members that lie, for ever; from then on, more members must agree."""
 
 
@@ -185,4 +187,4 @@ class Finalize(_Request, frozen=True, tag="Finalize"):
     """Commit this release's protocol. All members must sign it, and none can go back to an earlier release then."""
 
 
-Request = StartStudy | Decide | Steer | RollBack | AddMember | RemoveMember | Guard | Finalize
+Request = StartStudy | SetApproval | SetStudyState | RollBack | AddMember | RemoveMember | EnableBft | Finalize

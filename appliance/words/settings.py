@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.words import amounts
 from appliance.words.ids import DataName, Digest, NodeName
-from appliance.words.measures import KNOWN, Better, Measure
+from appliance.words.measures import KNOWN, Better, MetricSpec
 from appliance.words.models import MOST_SAMPLES, Encoding, MetricName
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -112,10 +112,10 @@ class Rounds(Section, frozen=True):
     better: Better | UnsetType = UNSET
 
     @property
-    def measure(self) -> Measure:
+    def measure(self) -> MetricSpec:
         """The measure that compares the study's models."""
         better = KNOWN.get(self.watch) or self.better or amounts.TOLD.get(self.watch, "higher")
-        return Measure(self.watch, better)
+        return MetricSpec(self.watch, better)
 
 
 StrategyName = Literal["mean", "median", "trimmed-mean", "krum", "norm-clipping", "fedavgm", "fedadam", "fedyogi"]

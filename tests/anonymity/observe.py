@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from appliance.exchange.sealed.stem import HandIn
+from appliance.exchange.sealed.stem import DeliverToLeader
 from appliance.words.ids import NodeName
 from appliance.words.settings import Delivery, Rounds
 from tests.virtual.cluster import running
@@ -51,8 +51,8 @@ class Setting:
 class _NoStem:
     """Hands everything in at once."""
 
-    def begin(self, relays: Collection[NodeName]) -> HandIn:
-        return HandIn()
+    def begin(self, relays: Collection[NodeName]) -> DeliverToLeader:
+        return DeliverToLeader()
 
 
 def observe(setting: Setting, updates: int, seed: int) -> list[Delivered]:

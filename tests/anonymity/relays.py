@@ -3,7 +3,7 @@
 import random
 from collections.abc import Collection
 
-from appliance.exchange.sealed.stem import GOES_ON, HandOn, Stem
+from appliance.exchange.sealed.stem import GOES_ON, CrowdsRouter, ForwardToPeer
 from appliance.words.ids import NodeName
 
 
@@ -23,7 +23,7 @@ def measured(relays: int, spies: int, updates: int, source: random.Random) -> fl
     """Return the share of authors that such a leader names, over stems of the real core."""
     names: list[NodeName] = [f"node{number}" for number in range(relays)]
     hostile, honest = names[:spies], names[spies:]
-    stems = {name: Stem(name, source) for name in names}
+    stems = {name: CrowdsRouter(name, source) for name in names}
     right = 0
     for number in range(updates):
         author = source.choice(honest)
@@ -32,7 +32,7 @@ def measured(relays: int, spies: int, updates: int, source: random.Random) -> fl
 
 
 def _guess(
-    stems: dict[NodeName, Stem],
+    stems: dict[NodeName, CrowdsRouter],
     author: NodeName,
     hostile: Collection[NodeName],
     honest: list[NodeName],
@@ -40,7 +40,7 @@ def _guess(
     source: random.Random,
 ) -> NodeName:
     holder, step = author, stems[author].begin(stems.keys())
-    while isinstance(step, HandOn):
+    while isinstance(step, ForwardToPeer):
         if step.peer in hostile:
             return holder
         holder = step.peer

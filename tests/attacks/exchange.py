@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.tensors import Arrays
 from appliance.aggregation.validation import parse_update
-from appliance.exchange.sum.code import Code
+from appliance.exchange.sum.code import Quantizer
 from appliance.exchange.sum.masks import MaskedNumbers, Masks
 from appliance.trainer.trainer import Trainer
 
@@ -52,7 +52,7 @@ class Sum:
     def __init__(self, base: Arrays, updates: Sequence[Update]) -> None:
         self._base = base
         self._updates = updates
-        self._code = Code(len(updates), 10 ** len(str(max(update.samples for update in updates) - 1)))
+        self._code = Quantizer(len(updates), 10 ** len(str(max(update.samples for update in updates) - 1)))
         sites = range(len(updates))
         locks = [secrets.token_bytes(32) for _ in sites]
         pairs = {pair: secrets.token_bytes(32) for pair in combinations(sites, 2)}

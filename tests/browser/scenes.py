@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.operator.advice import Since, advised
+from appliance.operator.advice import FirstSeenTracker, advised
 from appliance.operator.views import (
     CertificateView,
     DiskView,
@@ -194,7 +194,7 @@ def machine(node: str, **changes: object) -> NodeView:
 
 def told(status: Status, began_s_ago: float = 740.0) -> Status:
     """Return it as a node would: with its advice, and with problems that began some time ago."""
-    since = Since()
+    since = FirstSeenTracker()
     since.dated(advised(status), Monotonic(0.0))
     return since.dated(advised(status), Monotonic(began_s_ago))
 

@@ -11,7 +11,7 @@ import msgspec
 
 from appliance.node.core import NodeCore
 from appliance.raft import messages as consensus_messages
-from appliance.storage.models import KeptUpdate, Residual, ResidualStore, UpdateStore
+from appliance.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.trainer import examples
 from appliance.trainer.checkpoints import Checkpoint, CheckpointStore
 from appliance.words.errors import StateError
@@ -33,7 +33,7 @@ def kept_update(content: bytes, scratch: Path) -> None:
     weights = store.weights.put(b"weights")
     (folder / "update").write_bytes(whole)
     found = store.get()
-    if not isinstance(found, KeptUpdate):
+    if not isinstance(found, PendingUpdate):
         assert not (folder / "update").exists(), "what can't be read is removed"
         return
     store.keep(found, weights)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.signatures import Certificates
+from appliance.mesh.pki.signatures import ConsensusSigner
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.messages import decode
@@ -93,10 +93,10 @@ def certificates(content: bytes, identity: NodeIdentity, scratch: Path) -> None:
     for written in (b"", content, frames.frame(content)):
         file.write_bytes(written) if written else file.unlink(missing_ok=True)
         try:
-            known = Certificates(lambda: identity, lambda: identity.trust, "demo", file)
+            known = ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file)
         except StateError:
             continue
         with contextlib.suppress(RemoteError):
             known.learn(content)
         before = known.certificates
-        assert Certificates(lambda: identity, lambda: identity.trust, "demo", file).certificates == before
+        assert ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file).certificates == before

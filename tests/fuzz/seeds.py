@@ -30,12 +30,12 @@ from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.snapshot import Snapshot, encode_snapshot
 from appliance.rounds.studies import Studies
 from appliance.storage import frames
-from appliance.storage.models import KeptUpdate, Residual
+from appliance.storage.models import PendingUpdate, Residual
 from appliance.trainer import examples
 from appliance.trainer.checkpoints import CheckpointHeader, TrainingId
 from appliance.words.ids import digest_of
 from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, Committed, Decide, StartStudy, Steer
+from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import TaskSettings
 from appliance.words.studies import FirstModel, Study
 from tests.fuzz.raft_targets import cluster
@@ -137,11 +137,11 @@ _NEXT = GlobalModel(
 _STUDY = Study("s", task=TaskSettings(options={"note": "x" * 400}))
 _CHANGES: tuple[Change, ...] = (
     StartStudy(_STUDY, FirstModel(_INITIAL.digest, "ann 1")),
-    Decide("s", _STUDY.digest, approves=True),
-    Steer("s", "pause"),
+    SetApproval("s", _STUDY.digest, approves=True),
+    SetStudyState("s", "pause"),
 )
 _KEPT = {
-    "update": KeptUpdate(bytes(16), "s", 1, _INITIAL.digest, 100, b"counts"),
+    "update": PendingUpdate(bytes(16), "s", 1, _INITIAL.digest, 100, b"counts"),
     "weights": digest_of(b"weights"),
 }
 _CHECKPOINT = msgspec.msgpack.encode(CheckpointHeader(TrainingId(7, _INITIAL.digest, _INITIAL.digest), 2, 31))
@@ -196,7 +196,7 @@ def _committed() -> Iterator[bytes]:
     """Yield entries, each alone and all in a list, and what they amount to."""
     studies, entries = Studies(), []
     for number, change in enumerate(_CHANGES):
-        committed = Committed(number.to_bytes(16), "node0", 1.8e9, change)
+        committed = CommittedChange(number.to_bytes(16), "node0", 1.8e9, change)
         entries += [msgspec.msgpack.encode(committed), *map(msgspec.msgpack.encode, parts_of(committed))]
         studies.apply(committed)
     for model in (_INITIAL, _NEXT):
@@ -297,7 +297,7 @@ def _said() -> Iterator[bytes]:
     messages: list[consensus.RaftMessage] = [message for _, _, message in bench.sent]
     for message in [*messages, consensus.SnapshotOffer(1, 9), bench.nodes["a"].sign_of_life()]:
         claim = getattr(message, "claim", None)
-        about = claim.kind if isinstance(claim, consensus.Claim) else getattr(message, "trial", None)
+        about = claim.kind if isinstance(claim, consensus.Vote) else getattr(message, "trial", None)
         kind = type(message), about, bool(getattr(message, "entries", ()))
         if kind not in seen:
             seen.add(kind)

@@ -28,7 +28,7 @@ from appliance.exchange.envelopes.format import format_header, parse_header
 from appliance.exchange.envelopes.keys import PrivateKey
 from appliance.exchange.envelopes.padding import BLOCK, pad, padded_length, unpad
 from appliance.exchange.sealed.tokens import blind
-from appliance.exchange.sealed.tokens.mint import Mint
+from appliance.exchange.sealed.tokens.mint import TokenIssuer
 from appliance.exchange.sealed.tokens.token import Token
 from appliance.exchange.sealed.tokens.wallet import Wallet
 from appliance.mesh.frames import FrameKind, FrameReader, read_hello, read_names
@@ -37,7 +37,7 @@ from appliance.mesh.pki.certificates import MALFORMED, cluster_of, has_signed, i
 from appliance.mesh.pki.identity import NodeIdentity, read_certificate
 from appliance.mesh.pki.revocations import parse_list
 from appliance.mesh.pki.statements import StatementVerifier
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.raft import membership
 from appliance.raft import messages as consensus_messages
 from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
@@ -92,12 +92,12 @@ def identity() -> NodeIdentity:
     """Return the identity of node1."""
     ca, key = authority(), new_key()
     files = Identity(_AUTHORITY, _AUTHORITY, _AUTHORITY)
-    return NodeIdentity(files, Trust.of(ca), ca.certificate, ca.issue("node1", key.public_key(), now=WHEN), key)
+    return NodeIdentity(files, TrustStore.of(ca), ca.certificate, ca.issue("node1", key.public_key(), now=WHEN), key)
 
 
 _RECIPIENT, _PLAIN = recipient(), vectors.recipient(hybrid=False)
 _CA = authority()
-_VERIFIER = StatementVerifier(Trust.of(_CA), CLUSTER, MEMBERS, lambda: WHEN)
+_VERIFIER = StatementVerifier(TrustStore.of(_CA), CLUSTER, MEMBERS, lambda: WHEN)
 
 
 def mesh(content: bytes) -> None:
@@ -286,7 +286,7 @@ def log(content: bytes) -> None:
 def certificate(content: bytes) -> None:
     """A certificate from a peer (DER) or from a file (PEM), and a request for one."""
     with contextlib.suppress(RemoteError):
-        _VERIFIER.verify(messages.Signed(b"payload", content, content[:256]))
+        _VERIFIER.verify(messages.SignedStatement(b"payload", content, content[:256]))
     file = Path(_SCRATCH.name) / "certificate.pem"
     file.write_bytes(content)
     for read in (
@@ -335,7 +335,7 @@ def study_file(content: bytes) -> None:
 
 def tokens(content: bytes) -> None:
     """What members and leaders send each other about tokens: the blinded message, its signature, and the token."""
-    mint = Mint(_RECIPIENT.rsa, lambda length: b"\x05" * length)
+    mint = TokenIssuer(_RECIPIENT.rsa, lambda length: b"\x05" * length)
     wallet = Wallet(ROUND_KEY)
     for use in (
         lambda: mint.sign("node1", content),

@@ -102,8 +102,8 @@ SECRECY = (
     Mutation(
         "all rounds' tokens are one",
         WALLET,
-        "info=_LABEL + key_id)",
-        "info=_LABEL)",
+        "info=_SECRETS_LABEL + key_id)",
+        "info=_SECRETS_LABEL)",
         "the leader links a member's tokens by their nonce",
     ),
     Mutation(

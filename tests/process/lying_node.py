@@ -16,11 +16,11 @@ import msgspec
 from appliance.cli.main import main
 from appliance.consensus.driver import ConsensusDriver
 from appliance.mesh.pki.demands import sign
-from appliance.node.leading import Leading
+from appliance.node.leading import AggregatorHandler
 from appliance.node.node import RunningNode
 from appliance.raft.chain import following
 from appliance.raft.core import Raft
-from appliance.raft.messages import AppendEntries, Entry, Index, Mark, Proof, RaftMessage
+from appliance.raft.messages import AppendEntries, Entry, Index, LogPoint, QuorumCertificate, RaftMessage
 from appliance.raft.ready import Role
 from appliance.rounds.actions import LeadingAction
 from appliance.systemd.notify import Notifier
@@ -28,7 +28,7 @@ from appliance.words.entries import read_entry
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import NodeName, Term
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Demand, RemoveMember, Steer
+from appliance.words.requests import RemoveMember, SetStudyState, SiteRequest
 from tests.unit.consensus.loopback import claims_to_lead
 
 LIE, TOLD = "lie.txt", "told.txt"
@@ -40,7 +40,7 @@ IDLE = "leads and does nothing"
 FOR_OTHERS = "removes a member alone, and asks in another one's name"
 LIES = (CLAIMS, UNREADABLE, TWO_HISTORIES, IDLE, FOR_OTHERS)
 
-_tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, Leading.perform
+_tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.perform
 
 
 class Liar:
@@ -87,12 +87,12 @@ class Liar:
         with contextlib.suppress(OperatorError):  # it leads no more, and tries again when it does
             await node._conductor.requests.ask(RemoveMember(victim))
             await consensus.remove(victim)
-            demand = Demand(bytes(16), victim, 1000, Steer(study, "stop"))
+            demand = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
             forged = sign(demand, node._shells.credentials.identity, node._config.cluster.name)
             if await consensus.propose(msgspec.msgpack.encode(forged)):
                 self._told()
 
-    def perform(self, leading: Leading, action: LeadingAction) -> None:
+    def perform(self, leading: AggregatorHandler, action: LeadingAction) -> None:
         """Lead no round."""
         if self.lie == IDLE:
             self._told()
@@ -141,7 +141,7 @@ def _retold(raft: Raft, message: AppendEntries, other: Entry) -> AppendEntries:
     return msgspec.structs.replace(message, previous=_mark(raft, message.previous, other), entries=entries)
 
 
-def _mark(raft: Raft, mark: Mark, other: Entry) -> Mark:
+def _mark(raft: Raft, mark: LogPoint, other: Entry) -> LogPoint:
     if mark.index < other.index:
         return mark
     before = raft.log.mark_at(other.index - 1)
@@ -150,7 +150,7 @@ def _mark(raft: Raft, mark: Mark, other: Entry) -> Mark:
 
 
 def _commits(message: RaftMessage, index: Index) -> bool:
-    return isinstance(message, Proof) and message.claim.kind == "sure" and message.claim.mark.index >= index
+    return isinstance(message, QuorumCertificate) and message.claim.kind == "sure" and message.claim.mark.index >= index
 
 
 def _function(method: Callable[..., None]) -> Callable[..., None]:
@@ -167,6 +167,6 @@ if __name__ == "__main__":
     with (
         patch.object(RunningNode, "_tick", _function(liar.tick)),
         patch.object(ConsensusDriver, "_send", _function(liar.send)),
-        patch.object(Leading, "perform", _function(liar.perform)),
+        patch.object(AggregatorHandler, "perform", _function(liar.perform)),
     ):
         main()

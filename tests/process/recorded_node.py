@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 from appliance.cli.main import main
 from appliance.exchange.envelopes import seal
-from appliance.mesh.lane import Lane
-from appliance.mesh.link import Link
+from appliance.mesh.lane import ConsensusStream
+from appliance.mesh.link import PeerClient
 
-_put, _send, _seal = Link.put, Lane.send, seal.seal_content
+_put, _send, _seal = PeerClient.put, ConsensusStream.send, seal.seal_content
 
 
 def _record(kind: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
@@ -38,8 +38,8 @@ def _recorded_seal(parts, *others):
 
 if __name__ == "__main__":
     with (
-        patch.object(Link, "put", _recorded_put),
-        patch.object(Lane, "send", _recorded_send),
+        patch.object(PeerClient, "put", _recorded_put),
+        patch.object(ConsensusStream, "send", _recorded_send),
         patch.object(seal, "seal_content", _recorded_seal),
     ):
         main()

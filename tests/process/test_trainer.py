@@ -15,7 +15,7 @@ import pytest
 from appliance.config import template
 from appliance.config.cluster import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.site.assignment import Assignment, HandedIn, Order
+from appliance.site.assignment import Assignment, WorkOrder, WorkResult
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.code import code_digest
 from appliance.words.errors import OperatorError
@@ -80,15 +80,15 @@ class Trainer:
         ]
 
     def first_model(self) -> Digest:
-        done = self.node.finished(self.node.assign(Order("first", 0, None, self.study)))
+        done = self.node.finished(self.node.assign(WorkOrder("first", 0, None, self.study)))
         assert done is not None
         return self.node.models.put(self.node.updates.weights.need(done.digest, "the first model"))
 
     def lay(self, round_: int, base: Digest) -> Assignment:
         """Ask for a round of the study."""
-        return self.node.assign(Order("train", round_, base, self.study, classes=3))
+        return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3))
 
-    def train(self, round_: int, base: Digest) -> HandedIn | None:
+    def train(self, round_: int, base: Digest) -> WorkResult | None:
         """Have the task train, and then judge what it has made."""
         assignment = self.lay(round_, base)
         done = self.node.finished(assignment)

@@ -24,7 +24,7 @@ from appliance.words.entries import read_entry
 from appliance.words.ids import Digest, StudyName
 from appliance.words.models import GlobalModel
 from appliance.words.parts import encode_parts
-from appliance.words.requests import Committed, Demanded
+from appliance.words.requests import CommittedChange, SignedRequest
 from appliance.words.studies import Study
 from tests.releases.stored import RELEASES, UNSIGNED, unpack
 
@@ -103,7 +103,7 @@ def test_entries(stored: Path, release: str) -> None:
                 found = read_entry(entry.data)
                 assert is_again(entry.data, msgspec.msgpack.encode(found), release)
                 kinds.add(type(found))
-    assert {GlobalModel, Committed if release in UNSIGNED else Demanded} <= kinds
+    assert {GlobalModel, CommittedChange if release in UNSIGNED else SignedRequest} <= kinds
 
 
 def checked(file: Path, magic: bytes) -> memoryview:
@@ -115,9 +115,9 @@ def checked(file: Path, magic: bytes) -> memoryview:
 def test_what_a_node_keeps(stored: Path, release: str) -> None:
     residuals = updates = 0
     for state in states(stored):
-        content = checked(state / "judgements", judgements.Judgements._MAGIC)
+        content = checked(state / "judgements", judgements.EvaluationStore._MAGIC)
         assert msgspec.msgpack.encode(judgements._decoder.decode(content)) == content
-        content = checked(state / "locks/locks", keeping.LockStore._MAGIC)
+        content = checked(state / "locks/locks", keeping.ShareStore._MAGIC)
         assert is_again(content, msgspec.msgpack.encode(keeping._decoder.decode(content)), release)
         if (state / "update/residual").exists():
             content = checked(state / "update/residual", models.ResidualStore._MAGIC)

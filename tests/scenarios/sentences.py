@@ -9,18 +9,18 @@ import msgspec
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Made
-from appliance.rounds.training import Closed
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.collected import AggregationResult
+from appliance.rounds.training import OutsideTrainingHours
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic
 from appliance.words.messages import (
-    Announcement,
-    Finished,
-    Opening,
+    LeaderKeyAnnouncement,
+    ModelProposal,
+    ModelStoredAck,
     Participation,
-    Proposed,
-    SealedTerms,
-    Stored,
+    RoundAnnouncement,
+    SealingParameters,
+    UpdateReady,
 )
 from appliance.words.models import Metrics, RoundKind
 from appliance.words.settings import Delivery, Rounds
@@ -60,7 +60,7 @@ def play(stage: Stage, line: str) -> Lines:
         )
         stage.key_rounds = int(found[6] or 100)
         stage.most_drop = float(found[8] or 1)
-        stage.transfer = Transfer(int(float(found[9] or 0) * 2**23))
+        stage.transfer = TransferTimeEstimate(int(float(found[9] or 0) * 2**23))
         return []
     if found := re.fullmatch(r"the study (\w+) waits for its turn", line):
         stage.next_study = found[1]
@@ -133,12 +133,14 @@ def _made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     term = int(said[2] or node.term)
     judged = None if said[3] is None else Metrics(float(said[3]), 0.2, 1000)
     node.stored.add(stage.digest(said[1]))
-    return node.aggregator.aggregated(term, round_of(said[1]), Made(stage.digest(said[1]), judged), stage.now)
+    return node.aggregator.aggregated(
+        term, round_of(said[1]), AggregationResult(stage.digest(said[1]), judged), stage.now
+    )
 
 
 @command(r"has judged (m\w+): accuracy ([\d.]+)")
 def _judged(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    made = Made(stage.digest(said[1]), Metrics(float(said[2]), 0.2, 1000))
+    made = AggregationResult(stage.digest(said[1]), Metrics(float(said[2]), 0.2, 1000))
     return node.aggregator.aggregated(node.term, round_of(said[1]) + 1, made, stage.now)
 
 
@@ -161,7 +163,7 @@ def _roll_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Act
 def _brought_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     term = int(said[3] or node.term)
     node.stored.add(stage.digest(said[1]))
-    return node.aggregator.aggregated(term, int(said[2]), Made(stage.digest(said[1])), stage.now)
+    return node.aggregator.aggregated(term, int(said[2]), AggregationResult(stage.digest(said[1])), stage.now)
 
 
 @command(r"can't aggregate round (\d+): (.*)")
@@ -171,7 +173,7 @@ def _failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action
 
 @command(r"hears that (\w+) stored (m\w+)(?: of round (\d+))?(?: in term (\d+))?")
 def _peer_stored(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    answer = Stored(int(said[4] or node.term), int(said[3] or round_of(said[2])), stage.digest(said[2]))
+    answer = ModelStoredAck(int(said[4] or node.term), int(said[3] or round_of(said[2])), stage.digest(said[2]))
     return node.aggregator.told(said[1], answer, stage.now)
 
 
@@ -186,12 +188,12 @@ def _begun(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]
 def _token_wanted(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     if said[1] not in node.aggregator.electorate.members:
         return []
-    return node.aggregator.take(sealed.TokenAsked(said[1], bytes(256)), stage.now, of=(node.term, int(said[2])))
+    return node.aggregator.take(sealed.TokenRequested(said[1], bytes(256)), stage.now, of=(node.term, int(said[2])))
 
 
 @command(r"gets its token of round (\d+)")
 def _token(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    return node.participant.take(sealed.TokenHere(stage.token_key(f"t{said[1]}")), stage.now)
+    return node.participant.take(sealed.TokenReceived(stage.token_key(f"t{said[1]}")), stage.now)
 
 
 @command(r"its proposal is refused")
@@ -262,7 +264,7 @@ def _follows(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Actio
 @command(r"hears the key (k\w+)")
 def _hears_key(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     node.key = said[1]
-    announcement = Announcement("scenario", node.leader, node.term, stage.key_id(said[1]), b"k" * 300)
+    announcement = LeaderKeyAnnouncement("scenario", node.leader, node.term, stage.key_id(said[1]), b"k" * 300)
     return node.participant.announced(announcement, stage.now)
 
 
@@ -271,7 +273,7 @@ def _hears_key(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Act
     r"(, to be delivered later)?(, only to judge it|, only to sum up columns)?"
 )
 def _hears_opening(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    opening = Opening(
+    opening = RoundAnnouncement(
         cluster="scenario",
         leader=node.leader,
         term=node.term,
@@ -284,7 +286,7 @@ def _hears_opening(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do
         expected=int(said[5] or stage.size),
         quorum=stage.study.rounds.quorum or stage.size // 2 + 1,
         deadline_s=stage.study.rounds.deadline_s,
-        sealed=SealedTerms(stage.token_key(f"t{said[1]}"), said[7] is None, encoding_of(said[6])),
+        sealed=SealingParameters(stage.token_key(f"t{said[1]}"), said[7] is None, encoding_of(said[6])),
         kind=next(kind for kind, words in WITHOUT_TRAINING.items() if words == (said[8] or "")),
     )
     return node.participant.opened(opening, stage.now)
@@ -293,7 +295,7 @@ def _hears_opening(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do
 @command(r"is asked to store (m\w+)(?: for round (\d+))?(, with its body)?")
 def _proposed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     round_ = int(said[2] or round_of(said[1]))
-    proposed = Proposed("scenario", node.leader, node.term, round_, round_, stage.digest(said[1]))
+    proposed = ModelProposal("scenario", node.leader, node.term, round_, round_, stage.digest(said[1]))
     return node.participant.proposed(proposed, stage.now, with_body=said[3] is not None)
 
 
@@ -329,7 +331,7 @@ def _participation(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do
 
 @command(r"hears that (node\d) has finished round (\d+)")
 def _finished(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    return node.aggregator.told(said[1], Finished(node.term, int(said[2])), stage.now)
+    return node.aggregator.told(said[1], UpdateReady(node.term, int(said[2])), stage.now)
 
 
 @command(r"can't store a model")
@@ -339,7 +341,9 @@ def _storing_failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[d
 
 @command(r"is outside its training hours, until (\d\d:\d\d), in (\d+) s")
 def _closed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
-    return node.participant.hours_changed(Closed(said[1], Monotonic(stage.now + float(said[2]))), stage.now)
+    return node.participant.hours_changed(
+        OutsideTrainingHours(said[1], Monotonic(stage.now + float(said[2]))), stage.now
+    )
 
 
 @command(r"is within its training hours")
@@ -355,5 +359,5 @@ def _training_stopped(stage: Stage, node: Node, said: re.Match[str]) -> Iterable
 @command(r"gets a receipt for (u\w+)(?: under (k\w+))?(?:: refused, (.*))?")
 def _receipt(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[do.Action]:
     update_id, key_id = stage.update_id(said[1]), stage.key_id(said[2] or node.key)
-    came = sealed.ReceiptCame(update_id, key_id, accepted=said[3] is None, reason=said[3] or "")
+    came = sealed.ReceiptReceived(update_id, key_id, accepted=said[3] is None, reason=said[3] or "")
     return node.participant.take(came, stage.now)

@@ -16,15 +16,15 @@ import msgspec
 from appliance.exchange.gathering import gathering_for, givings
 from appliance.exchange.sealed import actions as sealed
 from appliance.rounds import actions as do
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.best import Judged
-from appliance.rounds.collected import Phase, WayBack
+from appliance.rounds.best import EvaluatedModel
+from appliance.rounds.collected import AggregatorPhase, RollbackTarget
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Digest, Monotonic, NodeName, StudyName, digest_of, short
-from appliance.words.messages import Stored
+from appliance.words.messages import ModelStoredAck
 from appliance.words.models import Encoding, GlobalModel, RoundKind
 from appliance.words.settings import Delivery, Privacy, Rounds
 from appliance.words.studies import FirstModel, Study
@@ -57,7 +57,7 @@ class Stage:
     nodes: dict[NodeName, Node] = field(default_factory=dict)
     size: int = 5
     study: Study = field(default_factory=lambda: study_of(Rounds(deadline_s=60.0, interval_s=10.0)))
-    transfer: Transfer = field(default_factory=Transfer)
+    transfer: TransferTimeEstimate = field(default_factory=TransferTimeEstimate)
     key_rounds: int = 100
     most_drop: float = 1.0
     best: tuple[str, float] | None = None
@@ -81,9 +81,9 @@ class Stage:
     def _answers(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Have the live peers say something about the open round that tells the leader nothing else."""
         live, current = aggregator.electorate.live_peers, aggregator._current
-        if aggregator.phase is Phase.COLLECTING and current is not None:
+        if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
             for peer in sorted(live):
-                yield from aggregator.told(peer, Stored(aggregator._term, current.round, "another"), self.now)
+                yield from aggregator.told(peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now)
 
     def _make_room(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Turn to the study that waits if the present one can't go on."""
@@ -99,7 +99,7 @@ class Stage:
         lines: list[str] = []
         for action in actions:
             answer = self._token_work(node, action)
-            if not isinstance(action, sealed.AskToken) or answer is None:
+            if not isinstance(action, sealed.RequestToken) or answer is None:
                 lines.append(f"{node.name}: {self._named(tell(action, self._name))}")
             lines += self.told(node, answer or [])
         return lines
@@ -113,8 +113,8 @@ class Stage:
             return node.aggregator.take(
                 sealed.TokenKeyMade(self.token_key(f"t{round_}")), self.now, of=(action.term, round_)
             )
-        if isinstance(action, sealed.AskToken):
-            return node.participant.take(sealed.TokenHere(action.token_key), self.now)
+        if isinstance(action, sealed.RequestToken):
+            return node.participant.take(sealed.TokenReceived(action.token_key), self.now)
         return None
 
     def _named(self, text: str) -> str:
@@ -149,24 +149,24 @@ class Stage:
         participant.learn(self.study)
         return participant
 
-    def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> Agenda:
+    def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
         """Return what follows a model."""
         round_ = 0 if head is None else head.round + 1
-        return Agenda(self.study, FirstModel(self.digest("m0")), head, round_, kind)
+        return RoundPlan(self.study, FirstModel(self.digest("m0")), head, round_, kind)
 
     def turn(self, aggregator: Aggregator, study: StudyName, head: str | None, first: str) -> Iterable[do.Action]:
         """Have a leader turn to another study; the round to come is that of ``first``."""
         self.study = msgspec.structs.replace(self.study, name=study)
         newest = None if head is None else self.model(head)
-        agenda = Agenda(self.study, FirstModel(self.digest(first)), newest, round_of(first))
+        agenda = RoundPlan(self.study, FirstModel(self.digest(first)), newest, round_of(first))
         return aggregator.turn_to(agenda, self.now)
 
-    def _way_back(self, head: Judged) -> WayBack | None:
+    def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
         if self.best is None or self.best[1] - head.metrics.accuracy <= self.most_drop:
             return None
-        return WayBack(self.model(self.best[0]), "it was better")
+        return RollbackTarget(self.model(self.best[0]), "it was better")
 
-    def committed(self, node: Node, model: GlobalModel, agenda: Agenda | None) -> Iterable[do.Action]:
+    def committed(self, node: Node, model: GlobalModel, agenda: RoundPlan | None) -> Iterable[do.Action]:
         """Have a node hear that consensus committed a model, and what comes next."""
         return [*node.aggregator.committed(model, agenda, self.now), *node.participant.committed(model, self.now)]
 

@@ -4,15 +4,15 @@ from collections.abc import Callable
 
 from appliance.exchange.sealed import actions as sealed
 from appliance.rounds import actions as do
-from appliance.words.locked_sums import Roster
+from appliance.words.locked_sums import Cohort
 from appliance.words.messages import (
-    Announcement,
-    Finished,
+    LeaderKeyAnnouncement,
     LeaderStatement,
-    Opening,
+    ModelStoredAck,
     Participation,
-    SealedTerms,
-    Stored,
+    RoundAnnouncement,
+    SealingParameters,
+    UpdateReady,
 )
 from appliance.words.models import Encoding, RoundKind
 from appliance.words.sites import listed, roll_call
@@ -31,7 +31,7 @@ def tell(action: do.Action, name: NameOf) -> str:
     match action:
         case do.MakeLeaderKey(term):
             return f"makes a key pair for term {term}"
-        case do.Say(statement, to, with_body):
+        case do.BroadcastStatement(statement, to, with_body):
             whom = "all" if to is None else " ".join(sorted(to))
             return f"tells {whom}: {_statement(statement, name)}{', with its body' if with_body else ''}"
         case do.ObtainModel(digest, peer):
@@ -46,7 +46,7 @@ def tell(action: do.Action, name: NameOf) -> str:
             return f"accepts {name(handle)}" if accepted else f"refuses {name(handle)}: {reason}"
         case do.Aggregate(_, round_):
             return f"aggregates round {round_}"
-        case do.BringBack(_, _, digest):
+        case do.RestoreModel(_, _, digest):
             return f"brings back {name(digest)}"
         case do.Propose(model):
             if model.is_tally:
@@ -69,7 +69,7 @@ def tell(action: do.Action, name: NameOf) -> str:
             )
         case do.HandOver():
             return "hands over"
-        case do.Note(level, text):
+        case do.LogMessage(level, text):
             return f"logs {level}: {text}"
         case _:
             return _tell_participant(action, name)
@@ -77,17 +77,17 @@ def tell(action: do.Action, name: NameOf) -> str:
 
 def _tell_participant(action: do.Action, name: NameOf) -> str:
     match action:
-        case do.Fetch(digest):
+        case do.FetchModel(digest):
             return f"asks the leader for {name(digest)}"
         case do.StoreProposed(digest):
             return f"opens the body of {name(digest)}"
-        case do.Tell(to, Stored() as answer):
+        case do.SendToLeader(to, ModelStoredAck() as answer):
             return f"tells {to}: {name(answer.digest)} of round {answer.round} is stored, term {answer.term}"
-        case do.Tell(to, Participation() as message):
+        case do.SendToLeader(to, Participation() as message):
             if message.absence is None:
                 return f"tells {to}: I can take part in round {message.round}"
             return f"tells {to}: I can't take part in round {message.round} ({message.absence})"
-        case do.Tell(to, Finished() as message):
+        case do.SendToLeader(to, UpdateReady() as message):
             return f"tells {to}: my update of round {message.round} is finished"
         case do.Train(round_, base, _, "train"):
             return f"trains for round {round_} on {name(base)}"
@@ -99,20 +99,20 @@ def _tell_participant(action: do.Action, name: NameOf) -> str:
             return "stops training"
         case do.PauseTraining():
             return "pauses training"
-        case sealed.AskToken(leader, _, round_, token_key):
+        case sealed.RequestToken(leader, _, round_, token_key):
             return f"asks {leader} for its token of round {round_} with {name(token_key)}"
         case sealed.Deliver(update_id, _, encoding, _):
             return f"delivers {name(update_id)}{_in(encoding)}"
-        case do.Forget(update_id, _):
+        case do.DiscardUpdate(update_id, _):
             return f"forgets {name(update_id)}"
         case _:
             raise AssertionError(f"no words for {action}")
 
 
 def _statement(statement: LeaderStatement, name: NameOf) -> str:
-    if isinstance(statement, Announcement):
+    if isinstance(statement, LeaderKeyAnnouncement):
         return f"my key of term {statement.term} is {name(statement.key_id)}"
-    if isinstance(statement, Opening):
+    if isinstance(statement, RoundAnnouncement):
         absent = [f"{node} ({why})" for node, why in sorted(statement.absent.items())]
         return (
             f"round {statement.round} is open on {name(statement.base)} under {name(statement.key_id)}, "
@@ -121,7 +121,7 @@ def _statement(statement: LeaderStatement, name: NameOf) -> str:
             f"{WITHOUT_TRAINING[statement.kind]}"
             f"{'; not from ' if absent else ''}{', '.join(absent)}"
         )
-    if isinstance(statement, Roster):
+    if isinstance(statement, Cohort):
         others = set(statement.holders) - set(statement.members)
         held = f", and {listed(others)} {'holds' if len(others) == 1 else 'hold'} shares" if others else ""
         return f"mask your updates of round {statement.round}, {listed(statement.members)}{held}"
@@ -129,7 +129,7 @@ def _statement(statement: LeaderStatement, name: NameOf) -> str:
     return f"store {name(statement.digest)}, {what} of round {statement.round}"
 
 
-def _terms(sealed: SealedTerms | None) -> str:
+def _terms(sealed: SealingParameters | None) -> str:
     if sealed is None:
         return ", to be summed"
     return f"{_in(sealed.encoding)}{'' if sealed.deliver else ', to be delivered later'}"
@@ -140,7 +140,7 @@ def _in(encoding: Encoding) -> str:
     return "" if encoding == "float32" else f", in {encoding}"
 
 
-def tell_wait(wait: do.Waiting, now: float) -> str:
+def tell_wait(wait: do.WaitReason, now: float) -> str:
     """Return a wait as a sentence: reason, since, until."""
     bound = "no bound" if wait.until is None else f"{wait.until - now:g} s left"
     return f"{wait.reason} (for {now - wait.since:g} s, {bound})"

@@ -6,55 +6,65 @@ from pathlib import Path
 import msgspec
 
 from appliance.words.fields import wire_tag
-from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
+from appliance.words.locked_sums import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 from appliance.words.messages import (
-    Announcement,
-    Answered,
-    Asked,
-    Condition,
-    Finished,
-    HandedOn,
+    DirectModelRequest,
+    EnvelopeMessage,
+    ForwardedReply,
+    ForwardedRequest,
+    LeaderKeyAnnouncement,
     LeaderStatement,
-    Leaving,
     MeshMessage,
+    ModelProposal,
     ModelReply,
     ModelRequest,
-    ModelWanted,
-    Opening,
+    ModelStoredAck,
+    NodeReport,
     Participation,
-    Proposed,
     Receipt,
-    ResignWanted,
+    RelayedEnvelope,
+    ResignRequest,
     Revocations,
-    Sealed,
-    SealedTerms,
-    Signed,
+    RoundAnnouncement,
+    SealingParameters,
+    ShutdownNotice,
+    SignedStatement,
     SnapshotReply,
-    SnapshotWanted,
-    Stored,
-    TokenSigned,
-    TokenWanted,
+    SnapshotRequest,
+    TokenReply,
+    TokenRequest,
     ToLeader,
     ToParticipant,
     Update,
+    UpdateReady,
     UpgradeSigned,
     UpgradeWanted,
 )
-from appliance.words.models import GlobalModel, LockedSum, Metrics
+from appliance.words.models import GlobalModel, MaskedSum, Metrics
 from appliance.words.requests import (
     AddMember,
-    Committed,
-    Decide,
-    Demanded,
+    CommittedChange,
+    EnableBft,
     Finalize,
-    Guard,
-    Part,
+    LegacyEntryPart,
     ProtocolUpgrade,
     RemoveMember,
     Request,
     RollBack,
+    SetApproval,
+    SetStudyState,
+    SignedRequest,
     StartStudy,
-    Steer,
 )
 from appliance.words.settings import TaskSettings
 from appliance.words.studies import FirstModel, Study
@@ -72,50 +82,60 @@ START = StartStudy(
 )
 REQUESTS: tuple[Request, ...] = (
     START,
-    Decide("loans", DIGEST, approves=True),
-    Steer("loans", "pause"),
+    SetApproval("loans", DIGEST, approves=True),
+    SetStudyState("loans", "pause"),
     RollBack(6),
     AddMember("node5", "10.0.0.5"),
     RemoveMember("node5"),
-    Guard(),
+    EnableBft(),
     Finalize(),
 )
-DEMANDED = Demanded(1.8e9, b"content", b"certificate", b"signature")
+DEMANDED = SignedRequest(1.8e9, b"content", b"certificate", b"signature")
 Message = (
-    MeshMessage | LeaderStatement | ToLeader | ToParticipant | GlobalModel | LockedSum | Demanded | Committed | Part
+    MeshMessage
+    | LeaderStatement
+    | ToLeader
+    | ToParticipant
+    | GlobalModel
+    | MaskedSum
+    | SignedRequest
+    | CommittedChange
+    | LegacyEntryPart
 )
 MESSAGES: dict[str, list[Message]] = {
     "mesh": [
-        Signed(payload=b"payload", certificate=b"certificate", signature=b"signature", body=memoryview(b"body")),
-        Sealed(memoryview(b"envelope")),
-        Stored(term=3, round=7, digest=DIGEST),
+        SignedStatement(
+            payload=b"payload", certificate=b"certificate", signature=b"signature", body=memoryview(b"body")
+        ),
+        EnvelopeMessage(memoryview(b"envelope")),
+        ModelStoredAck(term=3, round=7, digest=DIGEST),
         Participation(term=3, round=7, absence="disk"),
-        Finished(term=3, round=7),
-        Leaving("stopped"),
-        Condition("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
-        ModelWanted(digest=DIGEST, public_key=KEY),
-        ResignWanted(term=3),
-        *(Asked(ID, request) for request in (*REQUESTS, DEMANDED)),
-        Answered(ID, "there is no study loans"),
+        UpdateReady(term=3, round=7),
+        ShutdownNotice("stopped"),
+        NodeReport("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
+        DirectModelRequest(digest=DIGEST, public_key=KEY),
+        ResignRequest(term=3),
+        *(ForwardedRequest(ID, request) for request in (*REQUESTS, DEMANDED)),
+        ForwardedReply(ID, "there is no study loans"),
         UpgradeWanted(term=3, protocol=2),
         UpgradeSigned(term=3, signed=DEMANDED),
-        SnapshotWanted(term=3),
+        SnapshotRequest(term=3),
         SnapshotReply(term=3, snapshot=b"snapshot"),
-        HandedOn(memoryview(b"envelope")),
-        TokenWanted(term=3, round=7, blinded=KEY),
-        TokenSigned(term=3, round=7, signature=KEY),
-        SumKey(SECRET, public_key=bytes(32), kem_key=bytes(1184)),
-        SumShare(SECRET, public_key=bytes(32), kem=bytes(1088), sealed=bytes(114)),
-        SumHeld(term=3, round=7, roster=SECRET),
-        SumStuck(term=3, round=7, roster=SECRET, missing=("node4",)),
-        Masked(SECRET, memoryview(b"numbers")),
-        Taken(SECRET),
-        Locks(SECRET, b"sealed"),
+        RelayedEnvelope(memoryview(b"envelope")),
+        TokenRequest(term=3, round=7, blinded=KEY),
+        TokenReply(term=3, round=7, signature=KEY),
+        AdvertiseKeys(SECRET, public_key=bytes(32), kem_key=bytes(1184)),
+        SeedShare(SECRET, public_key=bytes(32), kem=bytes(1088), sealed=bytes(114)),
+        SharesStored(term=3, round=7, roster=SECRET),
+        SharesMissing(term=3, round=7, roster=SECRET, missing=("node4",)),
+        MaskedUpdate(SECRET, memoryview(b"numbers")),
+        MaskedUpdateAck(SECRET),
+        SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
     ],
     "statement": [
-        Announcement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
-        Opening(
+        LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
+        RoundAnnouncement(
             cluster="c",
             leader="node0",
             term=3,
@@ -128,13 +148,13 @@ MESSAGES: dict[str, list[Message]] = {
             expected=5,
             quorum=3,
             deadline_s=1.5,
-            sealed=SealedTerms(KEY, deliver=True, encoding="int8"),
+            sealed=SealingParameters(KEY, deliver=True, encoding="int8"),
             absent={"node4": "disk"},
             training=("node3",),
             kind="judge",
         ),
-        Roster("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES),
-        Proposed(cluster="c", leader="node0", term=3, round=7, version=7, digest=DIGEST, kind="opened"),
+        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES),
+        ModelProposal(cluster="c", leader="node0", term=3, round=7, version=7, digest=DIGEST, kind="opened"),
     ],
     "to leader": [
         Update(
@@ -151,20 +171,20 @@ MESSAGES: dict[str, list[Message]] = {
             weights=memoryview(b"weights"),
         ),
         ModelRequest(digest=DIGEST, reply_key=KEY, reply_secret=SECRET),
-        Unlock(SECRET, lock=bytes(32), shares=(bytes(98),), reply_secret=SECRET),
+        UnmaskShares(SECRET, lock=bytes(32), shares=(bytes(98),), reply_secret=SECRET),
     ],
     "to participant": [
         Receipt(update_id=ID, accepted=True, reason="", round_key=bytes(32)),
         ModelReply(digest=DIGEST, weights=memoryview(b"weights")),
     ],
     "entry": [
-        Committed(ID, "node1", 1.8e9, START),
-        Committed(ID, "node1", 1.8e9, Decide("loans", DIGEST, approves=False)),
-        Committed(ID, "node1", 1.8e9, Steer("loans", "delete")),
-        LockedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 5, {"node4": "late"}, 4.5),
+        CommittedChange(ID, "node1", 1.8e9, START),
+        CommittedChange(ID, "node1", 1.8e9, SetApproval("loans", DIGEST, approves=False)),
+        CommittedChange(ID, "node1", 1.8e9, SetStudyState("loans", "delete")),
+        MaskedSum("loans", 7, 3, "node0", DIGEST, SECRET, DIGEST, NAMES, NAMES, 5, {"node4": "late"}, 4.5),
         DEMANDED,
         ProtocolUpgrade(2, {"node1": DEMANDED}),
-        Part(ID, start=900, is_last=True, content=b"content"),
+        LegacyEntryPart(ID, start=900, is_last=True, content=b"content"),
         GlobalModel(
             *("loans", 6, 7, 3, "node0", DIGEST, DIGEST, 5, 3, 300, 1.8e9, 4.5, "tabular 1", 2),
             judged=Metrics(0.5, 1.0, 50, auroc=0.7, own={"error in euros": 12.5}),
@@ -176,7 +196,7 @@ MESSAGES: dict[str, list[Message]] = {
 
 def name_of(message: Message) -> str:
     """Return a message's type, and that of what it asks for."""
-    inner = message.request if isinstance(message, Asked) else getattr(message, "change", None)
+    inner = message.request if isinstance(message, ForwardedRequest) else getattr(message, "change", None)
     return wire_tag(type(message)) + ("" if inner is None else f" {wire_tag(type(inner))}")
 
 

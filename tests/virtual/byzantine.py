@@ -25,16 +25,16 @@ from appliance.raft.membership import Membership, encode_membership, membership_
 from appliance.raft.messages import Entry
 from appliance.rounds.aggregator import ASKED_FOR
 from appliance.words.entries import read_entry
-from appliance.words.models import GlobalModel, LockedSum
+from appliance.words.models import GlobalModel, MaskedSum
 from appliance.words.requests import (
     AddMember,
     AuthorizeRollback,
-    Demanded,
     Finalize,
     ProtocolUpgrade,
     RemoveMember,
     RollBack,
-    Steer,
+    SetStudyState,
+    SignedRequest,
     read_demand,
 )
 from appliance.words.settings import Consensus, Privacy, Rounds
@@ -47,7 +47,7 @@ from tests.virtual.operators import ask, begin, start, toy_study
 ELSEWHERE = "127.0.0.1 26998 26999"
 FIELDS = [
     (kind, name)
-    for kind in (GlobalModel, LockedSum, Demanded, Membership, ProtocolUpgrade)
+    for kind in (GlobalModel, MaskedSum, SignedRequest, Membership, ProtocolUpgrade)
     for name in kind.__struct_fields__
 ]
 UNREQUESTED = ("demote", "voter", "learner", "remove", "move", "restate", "no-op", "rollback", "model", "upgrade")
@@ -55,7 +55,7 @@ ATTACKS = [
     *(("change", *field) for field in FIELDS),
     *(("change rollback", GlobalModel, name) for name in GlobalModel.__struct_fields__),
     *(("unrequested", None, name) for name in UNREQUESTED),
-    *(("replay", kind, "") for kind in (GlobalModel, LockedSum, Demanded, Membership, ProtocolUpgrade)),
+    *(("replay", kind, "") for kind in (GlobalModel, MaskedSum, SignedRequest, Membership, ProtocolUpgrade)),
     *(("reorder", kind, "") for kind in (AddMember, RemoveMember, AuthorizeRollback)),
 ]
 """Seed s plays attack s modulo their number."""
@@ -129,7 +129,7 @@ class Adversary:
 
     def reorder(self, kind):
         def tamper(value):
-            change = read_demand(value).change if isinstance(value, Demanded) else None
+            change = read_demand(value).change if isinstance(value, SignedRequest) else None
             if not isinstance(change, kind):
                 return None
             members = self.raft.log.membership
@@ -144,7 +144,7 @@ class Adversary:
         log = self.raft.log
         earlier = [each for each in map(content, log.entries(log.start + 1, log.commit)) if isinstance(each, kind)]
         value = self.random.choice(earlier)
-        if kind in (GlobalModel, LockedSum) and self.random.random() < 0.5:
+        if kind in (GlobalModel, MaskedSum) and self.random.random() < 0.5:
             value = replace(value, round=self.node._core.studies.next_round)
         return encoded(value)
 
@@ -184,8 +184,8 @@ def _request_for(attack, random, other):
     addition = AddMember("node9", "127.0.0.1", 26998, 26999)
     if how == "change rollback" or kind is AuthorizeRollback:
         return RollBack(1)
-    if kind is Demanded:
-        return random.choice([Steer("toy", "pause"), addition, RemoveMember(other)])
+    if kind is SignedRequest:
+        return random.choice([SetStudyState("toy", "pause"), addition, RemoveMember(other)])
     if kind is Membership:
         return random.choice([addition, RemoveMember(other)])
     return {ProtocolUpgrade: Finalize(), AddMember: addition, RemoveMember: RemoveMember(other)}.get(kind)
@@ -194,7 +194,7 @@ def _request_for(attack, random, other):
 async def _play(seed, folder):
     random = Random(f"byzantine {seed}")
     attack = how, kind, name = ATTACKS[seed % len(ATTACKS)]
-    exchange = "sum" if kind is LockedSum else random.choice(["sum", "sum", "sealed"])
+    exchange = "sum" if kind is MaskedSum else random.choice(["sum", "sum", "sealed"])
     is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and how == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
     settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}

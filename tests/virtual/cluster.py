@@ -21,7 +21,7 @@ from appliance.config.config import load
 from appliance.consensus.driver import COMPACT_AFTER
 from appliance.node.full_disk import run_while_space_lasts
 from appliance.node.node import RunningNode
-from appliance.node.outside import Outside
+from appliance.node.outside import Environment
 from appliance.node.wiring import running_node
 from appliance.systemd.notify import Notifier
 from appliance.trainer.code import code_digest
@@ -182,7 +182,7 @@ class Cluster:
 
     async def _live(self, life: Life) -> None:
         async def run() -> None:
-            outside = Outside(
+            outside = Environment(
                 mesh=functools.partial(VirtualMesh, network=self.network, wall=wall),
                 worker=functools.partial(VirtualWorker, random=Random(life.random.getrandbits(64))),
                 trainer=functools.partial(

@@ -16,16 +16,16 @@ from appliance.mesh.pki.identity import NodeIdentity
 from appliance.words.clock import wall_clock
 from appliance.words.ids import Digest, Monotonic, NodeName
 from appliance.words.messages import (
-    Announcement,
-    HandedOn,
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
     MeshMessage,
     ModelRequest,
-    Opening,
     Receipt,
-    Sealed,
-    Signed,
-    TokenSigned,
-    TokenWanted,
+    RelayedEnvelope,
+    RoundAnnouncement,
+    SignedStatement,
+    TokenReply,
+    TokenRequest,
     Update,
     decode_statement,
     decode_to_participant,
@@ -53,8 +53,8 @@ class Impostor:
     def __init__(self, cluster: Cluster, name: NodeName) -> None:
         self.name = name
         self.identity = NodeIdentity.load(cluster.configs[name].identity, name)
-        self.announcement: Announcement | None = None
-        self.opening: Opening | None = None
+        self.announcement: LeaderKeyAnnouncement | None = None
+        self.opening: RoundAnnouncement | None = None
         self.token: Token | None = None
         self.receipts: dict[bytes, Receipt] = {}
         self.models = 0
@@ -83,15 +83,15 @@ class Impostor:
         return self._keys.take_token_key()
 
     def _hear(self, _: NodeName, message: MeshMessage) -> None:
-        if isinstance(message, Signed):
+        if isinstance(message, SignedStatement):
             statement = decode_statement(message.payload)
-            if isinstance(statement, Announcement):
+            if isinstance(statement, LeaderKeyAnnouncement):
                 self.announcement = statement
-            elif isinstance(statement, Opening):
+            elif isinstance(statement, RoundAnnouncement):
                 self._hear_opening(statement)
-        elif isinstance(message, TokenSigned) and self.opening is not None:
+        elif isinstance(message, TokenReply) and self.opening is not None:
             self.token = self._wallet.take(*_token_key(self.opening), message.signature)
-        elif isinstance(message, Sealed):
+        elif isinstance(message, EnvelopeMessage):
             key = self._reply_keys.get(parse_header(message.envelope).key_id)
             if key is not None:
                 answer = decode_to_participant(open_envelope(message.envelope, PrivateKey(key, secret=REPLY_SECRET)))
@@ -100,18 +100,18 @@ class Impostor:
                 else:
                     self.models += 1
 
-    def _hear_opening(self, opening: Opening) -> None:
+    def _hear_opening(self, opening: RoundAnnouncement) -> None:
         """Ask for a token of each round, as everybody does."""
         if self.opening is None or self.opening.sealed != opening.sealed:
             self.token = None
             blinded = self._wallet.ask(*_token_key(opening))
-            self.mesh.send(opening.leader, TokenWanted(opening.term, opening.round, blinded))
+            self.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, blinded))
         self.opening = opening
 
-    def signed(self, statement: Announcement | Opening) -> Signed:
+    def signed(self, statement: LeaderKeyAnnouncement | RoundAnnouncement) -> SignedStatement:
         """Sign with its own key what a leader might say."""
         payload = encode(statement)
-        return Signed(payload, self.identity.certificate_der, self.identity.sign(payload))
+        return SignedStatement(payload, self.identity.certificate_der, self.identity.sign(payload))
 
     def update(
         self,
@@ -148,7 +148,7 @@ class Impostor:
 
     def send_sealed(self, content: bytes) -> None:
         """Send anything to the leader, sealed as an update is."""
-        self.mesh.broadcast(Sealed(self._seal(content, padded_length(len(content)))))
+        self.mesh.broadcast(EnvelopeMessage(self._seal(content, padded_length(len(content)))))
 
     def ask_for_model(self, digest: Digest, *, length: int = padded_length(0), by_way_of: NodeName = "") -> None:
         """Ask the leader for a model; through another node, if one is named."""
@@ -158,9 +158,9 @@ class Impostor:
         request = encode(ModelRequest(digest, public_der(key), REPLY_SECRET))
         envelope = self._seal(request, length)
         if by_way_of:
-            self.mesh.send(by_way_of, HandedOn(envelope))
+            self.mesh.send(by_way_of, RelayedEnvelope(envelope))
         else:
-            self.mesh.send(self.announcement.leader, Sealed(envelope))
+            self.mesh.send(self.announcement.leader, EnvelopeMessage(envelope))
 
     def _seal(self, content: bytes, length: int) -> memoryview:
         assert self.announcement is not None
@@ -171,7 +171,7 @@ class Impostor:
         )
 
 
-def _token_key(opening: Opening) -> tuple[RSAPublicKey, bytes]:
+def _token_key(opening: RoundAnnouncement) -> tuple[RSAPublicKey, bytes]:
     assert opening.sealed is not None
     return load_public(opening.sealed.token_key), key_id_of(opening.sealed.token_key)
 

@@ -10,8 +10,8 @@ from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
 from appliance.rounds.studies import Studies, StudyState
 from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, StudyName, Term, Version
-from appliance.words.models import GlobalModel, LockedSum, WallTime
-from appliance.words.requests import Committed
+from appliance.words.models import GlobalModel, MaskedSum, WallTime
+from appliance.words.requests import CommittedChange
 from tests.virtual.effects import Effects, look
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Invariants:
                 self._cluster.bugs.append(AssertionError(text))
             observe(role, term, leader, at)
 
-        def watched_change(committed: Committed, now: Monotonic) -> list[Action]:
+        def watched_change(committed: CommittedChange, now: Monotonic) -> list[Action]:
             nonlocal changed
             changed = committed.request, look(core.studies)
             return change(committed, now)
@@ -131,7 +131,7 @@ class Invariants:
         lineages = {(s.study.name, s.by, s.at): self._check_study(s) for s in studies.by_name.values()}
         self.lineages = lineages
 
-    def _check_sum(self, locked: LockedSum, state: StudyState) -> None:
+    def _check_sum(self, locked: MaskedSum, state: StudyState) -> None:
         """Two sums on one model with other sites in them would tell what a single site has."""
         sites = self._summed.setdefault((state.by, state.at, locked.base), locked.members)
         assert sites == locked.members or state.study.privacy.trusted_sites, f"two sums on {locked.base}"

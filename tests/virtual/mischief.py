@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from random import Random
 
-from appliance.rounds.collected import Phase
+from appliance.rounds.collected import AggregatorPhase
 from appliance.words.ids import Monotonic, NodeName
 from appliance.words.requests import AddMember, RollBack
 from tests.virtual.cluster import Cluster
@@ -137,7 +137,7 @@ async def _resign(cluster: Cluster, random: Random) -> str:
 async def _deny_a_sum(cluster: Cluster, random: Random) -> str:
     """A leader that lies can read a sum alone, say that it was spoilt, and have the round again without somebody."""
     leader = cluster.leader
-    if leader is None or cluster[leader]._core.aggregator.phase is not Phase.UNLOCKING:
+    if leader is None or cluster[leader]._core.aggregator.phase is not AggregatorPhase.UNLOCKING:
         return NOTHING
     core, conductor = cluster[leader]._core, cluster[leader]._conductor
     now = Monotonic(cluster.loop.time())

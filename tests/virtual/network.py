@@ -13,10 +13,10 @@ from random import Random
 from typing import Self
 
 from appliance.mesh.body import Spool
-from appliance.mesh.complaints import Complaints
-from appliance.mesh.held import HeldConnection
+from appliance.mesh.complaints import PeerFaultLog
+from appliance.mesh.held import BufferedConnection
 from appliance.mesh.label import label_of
-from appliance.mesh.lanes import Lanes
+from appliance.mesh.lanes import StreamManager
 from appliance.mesh.pki.identity import LANE, NodeIdentity
 from appliance.mesh.server import OnMessage, Wants
 from appliance.words.clock import Clock, WallClock
@@ -143,7 +143,7 @@ class VirtualMesh:
         self._last_arrival: dict[NodeName, float] = {}
         self._revoked: Collection[int] = ()
         self.identity = identity
-        self.lanes = Lanes(node, cluster, VirtualDialler(self, network), Complaints(clock), self._serve)
+        self.lanes = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
         self.serials: dict[NodeName, int] = {}
         self.unreachable: dict[NodeName, str] = {}
         self.lost: dict[NodeName, int] = {}
@@ -168,7 +168,7 @@ class VirtualMesh:
         else:
             self.lanes.ways.accept(peer, wire)
 
-    def _serve(self, held: HeldConnection, through: NodeName) -> None:
+    def _serve(self, held: BufferedConnection, through: NodeName) -> None:
         """A lane that a third member passes on; what else comes so, ``send`` delivers itself."""
         held.hand_over(_Arrival(self, through))
 

@@ -9,7 +9,7 @@ import msgspec
 from appliance.trainer.approvals import Approvals
 from appliance.words.errors import OperatorError
 from appliance.words.ids import Digest, NodeName, StudyName
-from appliance.words.requests import Decide, RemoveMember, Request
+from appliance.words.requests import RemoveMember, Request, SetApproval
 from appliance.words.settings import Delivery, Privacy, Rounds, TaskSettings
 from appliance.words.studies import Study
 from tests.virtual.cluster import TOY, Cluster
@@ -91,7 +91,7 @@ async def decide(cluster: Cluster, name: NodeName, study: StudyName, *, approves
     if found is None:
         raise OperatorError(f"there is no study {study}")
     (_allow if approves else _forbid)(cluster, name, found)
-    await ask(cluster, name, Decide(study, found.digest, approves))
+    await ask(cluster, name, SetApproval(study, found.digest, approves))
 
 
 def _approvals(cluster: Cluster, name: NodeName) -> Approvals:

@@ -12,11 +12,11 @@ from appliance.raft.messages import (
     NOTHING,
     AppendEntriesReply,
     End,
-    Mark,
-    MemberSignature,
+    LogPoint,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
 )
 from appliance.storage.checked import Absent
 from appliance.storage.log import ConsensusLog
@@ -33,7 +33,7 @@ class Promises:
         self._term = 0
         self._vote: tuple[int, NodeName | None] = 0, None
         self._appended = 0, 0
-        self._held: Mark = BEGINNING
+        self._held: LogPoint = BEGINNING
         self._sure: End = NOTHING
         consensus = node._shells.consensus
         send = consensus._send  # type: ignore[attr-defined]
@@ -54,9 +54,9 @@ class Promises:
                 self._vote = term, peer
             case AppendEntriesReply(term=term, accepted=True, index=index):
                 self._appended = max(self._appended, (term, index))
-            case MemberSignature(claim) if claim.kind == "held":
+            case SignedVote(claim) if claim.kind == "held":
                 self._held = max(self._held, claim.mark, key=lambda mark: mark.end)
-            case MemberSignature(claim):
+            case SignedVote(claim):
                 self._sure = max(self._sure, claim.mark.end)
 
     def check(self, state: Path) -> None:

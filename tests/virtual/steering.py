@@ -7,7 +7,7 @@ import msgspec
 
 from appliance.rounds.studies import StudyState
 from appliance.words.ids import NodeName, StudyName
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from appliance.words.studies import Study
 from tests.virtual.cluster import TOY, Cluster
 from tests.virtual.mischief import NOTHING, Deed
@@ -56,7 +56,7 @@ async def _steer(cluster: Cluster, random: Random) -> str:
     to = random.choice(("pause", "resume", "resume", "stop", "delete"))
     if name is None:
         return NOTHING
-    request = msgspec.convert({"type": "Steer", "study": study, "to": to}, Steer)
+    request = msgspec.convert({"type": "Steer", "study": study, "to": to}, SetStudyState)
     return begin(cluster, f"{name} asks to {to} {study}", ask(cluster, name, request))
 
 
@@ -81,12 +81,12 @@ async def end_all(cluster: Cluster, random: Random) -> None:
     for name, state in (await _studies(cluster)).items():
         await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
         if state.state == "paused" and random.random() < 0.5:
-            await ask(cluster, random.choice(sorted(cluster.up)), Steer(name, "resume"))
+            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approving(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # the sites that accept all studies, too
     for name in [state.study.name for state in _able(cluster) if state.study.rounds.last is None]:
         await _goes_on(cluster, name)
-        await ask(cluster, random.choice(sorted(cluster.up)), Steer(name, "stop"))
+        await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
     await cluster.until(lambda: not _able(cluster), ENDED_WITHIN_S)
     await _end_with_a_sound_one(cluster, random)
 
@@ -101,7 +101,7 @@ async def _end_with_a_sound_one(cluster: Cluster, random: Random) -> None:
     """Every site takes part in it, and then finds no fault in itself any more."""
     for name, state in (await _studies(cluster)).items():
         if state.state != "finished":
-            await ask(cluster, random.choice(sorted(cluster.up)), Steer(name, "stop"))
+            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
     await start(cluster, random.choice(sorted(cluster.up)), toy_study("last", None))
     await _let_sites_decide(cluster, "last", lambda: True)
     await cluster.until(lambda: not cluster.faults(), ENDED_WITHIN_S)

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from appliance.mesh.pki.demands import sign
 from appliance.raft.membership import Membership, encode_membership
-from appliance.words.models import LockedSum
-from appliance.words.requests import Demand, RemoveMember
+from appliance.words.models import MaskedSum
+from appliance.words.requests import RemoveMember, SiteRequest
 from appliance.words.settings import Privacy, Rounds
 from tests.virtual.byzantine import ATTACKS, ELSEWHERE, Adversary, encoded, play
 from tests.virtual.cluster import TOY, running
@@ -89,7 +89,7 @@ async def test_only_the_model_of_a_real_sum_is_committed(tmp_path, how, protocol
         core.model_stored(own, cluster.loop.time())
         entry = adversary.next_model(digest=own)
         if how == "made-up sum":
-            masked = LockedSum("toy", entry.round, core.term, core.node, head.digest, bytes(32), own, names, names, 4)
+            masked = MaskedSum("toy", entry.round, core.term, core.node, head.digest, bytes(32), own, names, names, 4)
             await adversary.propose(*encoded(masked))
             await cluster.run(2)
             entry = replace(entry, roster=bytes(32), updates=4)
@@ -127,6 +127,8 @@ async def test_a_request_signed_with_a_revoked_key_is_not_committed(tmp_path):
         run("revoke", "--ca", cluster.folder / "c" / "ca", victim)
         for node in cluster.up.values():
             node.revoke((cluster.folder / "c" / "ca" / "revoked.pem").read_bytes())
-        await adversary.propose(*encoded(sign(Demand(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl")))
+        await adversary.propose(
+            *encoded(sign(SiteRequest(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl"))
+        )
         await cluster.advances(2)
         assert not any(node.members().removals for node in cluster.up.values())

@@ -16,11 +16,11 @@ import pytest
 
 from appliance.config.cluster import ClusterPlan, create_cluster
 from appliance.evidence import check
-from appliance.raft.contradictions import Contradiction
+from appliance.raft.contradictions import Equivocation
 from appliance.raft.membership import Membership, encode_membership
-from appliance.raft.messages import Claim, Mark, Proof
+from appliance.raft.messages import LogPoint, QuorumCertificate, Vote
 from appliance.raft.proof import content_of
-from appliance.words.requests import RemoveMember, Steer
+from appliance.words.requests import RemoveMember, SetStudyState
 from appliance.words.settings import Privacy, Rounds
 from tests.releases.stored import HERE
 from tests.virtual.cluster import Cluster, running
@@ -96,13 +96,13 @@ def refused(said: Said) -> Said:
     return {**said, "content": said["content"].replace(yes, no)} if "content" in said else said
 
 
-def contradiction(cluster: Cluster, *liars: str) -> Contradiction:
-    claims = [Claim("held", b"", Mark(1, 9, history)) for history in (b"one", b"another")]
+def contradiction(cluster: Cluster, *liars: str) -> Equivocation:
+    claims = [Vote("held", b"", LogPoint(1, 9, history)) for history in (b"one", b"another")]
     first, second = (
-        Proof(claim, {name: cluster[name]._shells.signatures.sign(content_of(claim)) for name in liars})
+        QuorumCertificate(claim, {name: cluster[name]._shells.signatures.sign(content_of(claim)) for name in liars})
         for claim in claims
     )
-    return Contradiction(first, second, {*liars})
+    return Equivocation(first, second, {*liars})
 
 
 @on_virtual_time
@@ -209,7 +209,7 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
     def step(index: int, kind: str, data: bytes) -> Said:
         entry = pack((index, 1, kind, data, None))
         chain = hashlib.sha256(bytes(32) + hashlib.sha256(entry).digest()).digest()
-        claim = content_of(Claim("sure", alone.key, Mark(1, index, chain)))
+        claim = content_of(Vote("sure", alone.key, LogPoint(1, index, chain)))
         shown = {"before": {"index": index - 1, "chain": bytes(32).hex()}, "entries": [{"entry": text(entry)}]}
         return {"history": 0, **shown, "claim": text(claim), "signatures": {"node3": text(sign(claim))}}
 
@@ -240,7 +240,7 @@ async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, 
         await cluster.reaches(3)
         await cluster.run(1)
         first = json.loads(await cluster["node1"].evidence("toy"))
-        await ask(cluster, "node0", Steer("toy", "delete"))
+        await ask(cluster, "node0", SetStudyState("toy", "delete"))
         await start(cluster, "node0", toy_study(name, last=2))
         await cluster.reaches(7)
         await cluster.run(1)
@@ -268,7 +268,7 @@ async def test_approvals_of_a_deleted_study_with_the_same_settings_are_not_expor
         await cluster.reaches(1)
         study = toy_study("again")
         await start(cluster, "node3", study)
-        await ask(cluster, "node3", Steer("again", "delete"))
+        await ask(cluster, "node3", SetStudyState("again", "delete"))
         await start(cluster, "node0", study)
         await cluster.run(1)
         await decide(cluster, "node1", "again", approves=False)

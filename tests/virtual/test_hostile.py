@@ -5,7 +5,7 @@ from pathlib import Path
 
 from appliance.consensus.driver import ConsensusDriver
 from appliance.words.ids import NodeName
-from appliance.words.messages import Announcement, MeshMessage, Signed, decode_statement
+from appliance.words.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
 from appliance.words.settings import Envelopes
 from tests.unit.consensus.loopback import claims_to_lead
 from tests.virtual.cluster import running
@@ -19,11 +19,13 @@ async def test_an_old_announcement_of_the_leader_is_repeated(tmp_path: Path) -> 
         leader = await cluster.led()
         hostile = next(name for name in cluster.configs if name != leader)
         mesh = cluster.network.meshes[hostile]
-        heard: list[Signed] = []
+        heard: list[SignedStatement] = []
         hear = mesh._on_message
 
         def listen(peer: NodeName, message: MeshMessage) -> None:
-            if isinstance(message, Signed) and isinstance(decode_statement(message.payload), Announcement):
+            if isinstance(message, SignedStatement) and isinstance(
+                decode_statement(message.payload), LeaderKeyAnnouncement
+            ):
                 heard.append(message)
             hear(peer, message)
 

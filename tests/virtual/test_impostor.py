@@ -20,7 +20,7 @@ from appliance.exchange.envelopes.format import SALT_BYTES, EnvelopeKind, Header
 from appliance.exchange.envelopes.keys import key_id_of, public_der
 from appliance.exchange.sealed.tokens.token import Token
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.words.messages import Sealed, TokenWanted, encode
+from appliance.words.messages import EnvelopeMessage, TokenRequest, encode
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.impostor import Impostor, Make
 from tests.virtual.loop import on_virtual_time
@@ -84,7 +84,7 @@ async def test_hostile_updates_are_refused_with_a_reason(tmp_path: Path) -> None
             EnvelopeKind.TO_LEADER, 1, 1, impostor.announcement.key_id, secrets.token_bytes(SALT_BYTES), b"x" * 256
         )
         for _ in range(20):
-            impostor.mesh.broadcast(Sealed(memoryview(format_header(header) + secrets.token_bytes(1000))))
+            impostor.mesh.broadcast(EnvelopeMessage(memoryview(format_header(header) + secrets.token_bytes(1000))))
             impostor.send_sealed(secrets.token_bytes(1000))
         await cluster.until(lambda: cluster.said("an envelope that node2 delivered is refused"))
 
@@ -127,7 +127,7 @@ async def test_a_member_counts_once_in_a_round(tmp_path: Path) -> None:
         opening = impostor.opening
         assert opening is not None
         another = secrets.token_bytes(255).rjust(256, b"\0")
-        impostor.mesh.send(opening.leader, TokenWanted(opening.term, opening.round, another))
+        impostor.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, another))
         await cluster.until(lambda: cluster.said("a token for node2 is refused"), within_s=5)
 
 

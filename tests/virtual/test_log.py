@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from appliance.rounds.step import Step
-from appliance.storage.models import KeptUpdate, UpdateStore
+from appliance.rounds.step import ParticipantPhase
+from appliance.storage.models import PendingUpdate, UpdateStore
 from appliance.words.errors import StateError
 from appliance.words.ids import Digest, NodeName
 from appliance.words.settings import Consensus, Rounds
@@ -88,7 +88,7 @@ async def test_what_needs_somebody_is_a_warning_that_says_what_to_do(tmp_path: P
 async def test_a_fault_that_lasts_is_not_said_to_be_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A training that was stopped doesn't show that its update could be kept."""
 
-    def refuse(store: UpdateStore, update: KeptUpdate, weights: Digest) -> None:
+    def refuse(store: UpdateStore, update: PendingUpdate, weights: Digest) -> None:
         if present_life.get() is cluster.lives["node0"]:
             raise StateError("the disk is broken")
         keep(store, update, weights)
@@ -103,7 +103,7 @@ async def test_a_fault_that_lasts_is_not_said_to_be_over(tmp_path: Path, monkeyp
         await cluster.until(lambda: len(cluster.said("training for round", "node0")) == 2)
         cluster.change_trainer("node0", hours=("00:00-00:01",))
         cluster["node0"].reload()
-        await cluster.until(lambda: cluster["node0"]._core.participant.step is Step.CLOSED)
+        await cluster.until(lambda: cluster["node0"]._core.participant.step is ParticipantPhase.CLOSED)
         assert cluster.faults() == {"node0": ["training: the disk is broken"]}
         assert not cluster.said("works again", "node0")
 

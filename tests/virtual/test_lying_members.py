@@ -9,8 +9,8 @@ from appliance.consensus.driver import ConsensusDriver
 from appliance.mesh.pki.demands import sign
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
-from appliance.words.messages import Asked
-from appliance.words.requests import Demand, RemoveMember, Steer
+from appliance.words.messages import ForwardedRequest
+from appliance.words.requests import RemoveMember, SetStudyState, SiteRequest
 from appliance.words.settings import Rounds
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -57,7 +57,7 @@ async def test_a_leader_can_ask_in_nobody_elses_name(tmp_path: Path) -> None:
         liar = await cluster.led()
         victim = next(name for name in cluster.configs if name != liar)
         core, shells = cluster[liar]._core, cluster[liar]._shells
-        demand = Demand(bytes(16), victim, 1000, Steer("toy", "delete"))
+        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
         forged = sign(demand, shells.credentials.identity, "p2pfl")
         await consensus_of(cluster, liar).propose(msgspec.msgpack.encode(forged))
         await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
@@ -88,8 +88,8 @@ async def test_a_member_asks_only_for_itself(tmp_path: Path) -> None:
         leader = await cluster.led()
         liar, victim = [name for name in cluster.configs if name != leader][:2]
         shells = cluster[liar]._shells
-        demand = Demand(bytes(16), victim, 1000, Steer("toy", "delete"))
-        shells.mesh.send(leader, Asked(bytes(16), sign(demand, shells.credentials.identity, "p2pfl")))
+        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
+        shells.mesh.send(leader, ForwardedRequest(bytes(16), sign(demand, shells.credentials.identity, "p2pfl")))
         await cluster.run(2)
         assert "toy" in cluster[leader]._core.studies.by_name
         with pytest.raises(OperatorError, match="node9 is not a member"):

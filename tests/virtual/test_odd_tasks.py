@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from appliance.words.settings import TaskSettings
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
@@ -71,5 +71,5 @@ async def test_a_task_that_fails_everywhere_lets_the_next_study_train_and_causes
 async def test_what_failed_in_a_study_is_no_fault_once_that_is_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, task=odd("raises")) as cluster:
         await cluster.until(lambda: cluster.faults().keys() == cluster.configs.keys())
-        await ask(cluster, "node1", Steer("toy", "stop"))
+        await ask(cluster, "node1", SetStudyState("toy", "stop"))
         await cluster.until(lambda: not cluster.faults())

@@ -12,7 +12,7 @@ from appliance.consensus.places import membership_of
 from appliance.raft.membership import Membership
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
-from appliance.words.requests import AddMember, Guard, RemoveMember, RollBack, Steer
+from appliance.words.requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
 from appliance.words.settings import Cluster as ClusterSettings
 from appliance.words.settings import Models
 from tests.virtual.cluster import Cluster, running
@@ -51,11 +51,11 @@ async def test_studies_are_started_and_steered_once(tmp_path: Path) -> None:
             assert not await leader_dies(cluster, after_s, start(cluster, asked, toy_study(name)))
             for to in ("pause", "resume"):
                 asked = await follower(cluster)
-                assert not await leader_dies(cluster, after_s, ask(cluster, asked, Steer(name, to)))
+                assert not await leader_dies(cluster, after_s, ask(cluster, asked, SetStudyState(name, to)))
             asked = await follower(cluster)
             assert not await leader_dies(cluster, after_s, decide(cluster, asked, name, approves=False))
             asked = await follower(cluster)
-            assert not await leader_dies(cluster, after_s, ask(cluster, asked, Steer(name, "delete")))
+            assert not await leader_dies(cluster, after_s, ask(cluster, asked, SetStudyState(name, "delete")))
         cluster.invariants.effects.check()
         assert [found.study.name for found in cluster[await cluster.led()].studies()] == ["toy"]
 
@@ -116,7 +116,7 @@ async def test_a_leader_removes_itself(tmp_path: Path) -> None:
         await ask(cluster, leader, RemoveMember(leader))
         await cluster.until(lambda: cluster[leader].status().summary == "removed from the cluster")
         with pytest.raises(OperatorError, match=f"{leader} is not a member of the cluster; ask another node"):
-            await ask(cluster, leader, Steer("toy", "pause"))
+            await ask(cluster, leader, SetStudyState("toy", "pause"))
 
 
 @on_virtual_time
@@ -128,7 +128,7 @@ async def test_without_a_leader_nothing_is_done(tmp_path: Path) -> None:
         cluster.network.part([asked], others)
         await cluster.until(lambda: cluster[asked]._core.leader is None)
         with pytest.raises(OperatorError, match="there is no leader now, so it was not done"):
-            await ask(cluster, asked, Steer("toy", "pause"))
+            await ask(cluster, asked, SetStudyState("toy", "pause"))
         cluster.network.heal()
         await cluster.advances(2)
         cluster.invariants.effects.check()
@@ -146,5 +146,5 @@ async def test_who_has_the_cluster_bear_liars_sees_at_once_that_it_does(tmp_path
             asked = next(name for name in cluster.up if name != leader)
             assert cluster[asked].status().liars == 0
             cluster.network.delay_s = 0.001, 0.2  # the answer overtakes the news
-            await cluster[asked].ask(Guard())
+            await cluster[asked].ask(EnableBft())
             assert cluster[asked].status().liars == 1

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from appliance.local.watch import trains_again
 from appliance.operator.views import ProblemView
 from appliance.words.errors import OperatorError
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from tests.virtual.cluster import QUICK, running
 from tests.virtual.loop import on_virtual_time
 
@@ -141,7 +141,7 @@ async def test_what_happened_is_told_on_all_nodes(tmp_path: Path) -> None:
         leader = await cluster.led()
         name, other = (node for node in cluster.configs if node != leader)
         [study] = cluster[name].studies()
-        await cluster[name].ask(Steer(study.study.name, "pause"))
+        await cluster[name].ask(SetStudyState(study.study.name, "pause"))
         cluster.kill(other)
         await cluster.run(30)
         for node in (leader, name):

@@ -10,7 +10,7 @@ import pytest
 from appliance.words.errors import OperatorError
 from appliance.words.ids import RequestId, StudyName
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Request, StartStudy, Steer
+from appliance.words.requests import Request, SetStudyState, StartStudy
 from appliance.words.settings import Rounds, Training
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -72,7 +72,7 @@ async def test_two_studies_of_one_name_at_once(tmp_path: Path) -> None:
         assert isinstance(refusal, OperatorError)
         assert "there is a study mortgages already, started at node" in str(refusal)
         cluster.invariants.effects.check()
-        await ask(cluster, "node3", Steer("toy", "stop"))
+        await ask(cluster, "node3", SetStudyState("toy", "stop"))
         await ends(cluster, "mortgages")
 
 
@@ -81,7 +81,7 @@ async def test_what_was_refused_did_not_happen(tmp_path: Path) -> None:
     """Two operators delete one study at once. The history names the one whose request did it."""
     async with running(tmp_path) as cluster:
         await cluster.reaches(0)
-        asking = [ask(cluster, name, Steer("toy", "delete")) for name in ("node1", "node2")]
+        asking = [ask(cluster, name, SetStudyState("toy", "delete")) for name in ("node1", "node2")]
         answers = await asyncio.gather(*asking, return_exceptions=True)
         assert [answer is None for answer in answers].count(True) == 1
         await cluster.until(lambda: not any(states(cluster)))
@@ -144,12 +144,12 @@ async def test_a_paused_study_goes_on_where_it_was(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(2)
         await start(cluster, "node1", toy_study("urgent", 2))
-        await ask(cluster, "node2", Steer("toy", "pause"))
+        await ask(cluster, "node2", SetStudyState("toy", "pause"))
         await ends(cluster, "urgent")
         paused = len(lineage(cluster, "toy"))
         await cluster.run(10)
         assert len(lineage(cluster, "toy")) == paused
-        await ask(cluster, "node0", Steer("toy", "resume"))
+        await ask(cluster, "node0", SetStudyState("toy", "resume"))
         await cluster.advances(2)
         assert lineage(cluster, "toy")[paused].base == lineage(cluster, "toy")[paused - 1].digest
 
@@ -185,7 +185,7 @@ async def test_two_studies_begin_with_one_model_and_its_own_study_is_deleted(tmp
         await cluster.until(lambda: cluster["node1"]._core.pinned)
         await start(cluster, "node1", toy_study("sooner", initial="study:toy"))
         for study in ("sooner", "toy"):
-            await ask(cluster, "node0", Steer(study, "delete"))
+            await ask(cluster, "node0", SetStudyState(study, "delete"))
         await cluster.run(5)
         may_ask.set()
         await later
@@ -200,7 +200,7 @@ async def test_a_deleted_study_leaves_no_models(tmp_path: Path) -> None:
         await ends(cluster, "toy", "gone")
         models = lineage(cluster, "gone")
         assert all(cluster.holds(name, models[-1]) for name in cluster.configs)
-        await ask(cluster, "node2", Steer("gone", "delete"))
+        await ask(cluster, "node2", SetStudyState("gone", "delete"))
         own = {model.digest for model in models} - {model.digest for model in lineage(cluster, "toy")}
         await cluster.until(lambda: not any(node._core.stored & own for node in cluster.up.values()))
         await cluster.until(lambda: not any(cluster.holds(name, models[-1]) for name in cluster.configs))
@@ -260,7 +260,7 @@ async def test_a_node_that_was_down_for_long_has_all_studies_at_once(tmp_path: P
         others = sorted(cluster.up)
         for study in ("second", "third"):
             await start(cluster, others[0], toy_study(study))
-        await ask(cluster, others[1], Steer("second", "pause"))
+        await ask(cluster, others[1], SetStudyState("second", "pause"))
         await ends(cluster, "third")
         await start(cluster, others[0], toy_study("endless", None))
         if emptied:

@@ -15,13 +15,13 @@ from appliance.aggregation.coarse import coarse
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.digits import Digits
 from appliance.exchange.sum import work
-from appliance.node.sums.participating import SumsParticipating
+from appliance.node.sums.participating import SecAggParticipantHandler
 from appliance.rounds.actions import AggregatorAction
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.collected import Made, Phase
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.collected import AggregationResult, AggregatorPhase
 from appliance.storage.checked import Absent
 from appliance.words.ids import Digest, Monotonic, NodeName, Round, Term
-from appliance.words.locked_sums import Masked, SumKey, SumShare
+from appliance.words.locked_sums import AdvertiseKeys, MaskedUpdate, SeedShare
 from appliance.words.messages import MeshMessage
 from appliance.words.models import Metrics
 from appliance.words.requests import RollBack
@@ -43,9 +43,9 @@ def help_no_more(cluster: Cluster, *names: NodeName) -> None:
 
 def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
     """Return a method that helps to open sums, but nobody does any more once ``is_over`` is true."""
-    helps = SumsParticipating._help_to_open
+    helps = SecAggParticipantHandler._help_to_open
 
-    def help_to_open(self: SumsParticipating, *what: Any) -> None:
+    def help_to_open(self: SecAggParticipantHandler, *what: Any) -> None:
         if not is_over():
             helps(self, *what)
 
@@ -74,7 +74,7 @@ async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_
         node = cluster[leader]
         victim = next(name for name in cluster.configs if name != leader)
         help_no_more(cluster, victim)
-        await cluster.until(lambda: node._core.aggregator.phase is Phase.UNLOCKING)
+        await cluster.until(lambda: node._core.aggregator.phase is AggregatorPhase.UNLOCKING)
         round_, now = node._core.studies.next_round, cluster.loop.time()
         cluster.kill(victim)
         await cluster.reaches(round_, within_s=3.0)
@@ -82,7 +82,7 @@ async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_
         assert cluster.lineage[round_].updates == 5
 
 
-@pytest.mark.parametrize("last", [SumKey, SumShare, Masked])
+@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedUpdate])
 @on_virtual_time
 async def test_one_of_five_dies_while_masks_are_made(tmp_path: Path, last: type[MeshMessage]) -> None:
     """Instead of sending its first message of this kind. The others mask anew without it. Nobody trains again."""
@@ -111,7 +111,7 @@ async def test_the_next_leader_opens_what_was_committed(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM, consensus=Consensus(heartbeat_interval_s=0.15)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is Phase.UNLOCKING)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
         locked = cluster[leader]._core.studies.locked
         assert locked is not None
         cluster.kill(leader)
@@ -129,7 +129,7 @@ async def test_with_too_few_holders_the_round_ends_with_its_base(tmp_path: Path)
         await cluster.reaches(3)
         leader = await cluster.led()
         help_no_more(cluster, *[name for name in cluster.configs if name != leader][:2])
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is Phase.UNLOCKING)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
         round_ = cluster[leader]._core.studies.next_round
         await cluster.reaches(round_)
         back = cluster.lineage[round_]
@@ -147,7 +147,7 @@ async def test_what_is_committed_is_opened_though_others_are_missing_by_then(tmp
         cluster.kill(first)
         await cluster.advances(1)
         help_no_more(cluster, leader, second, *others)
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is Phase.UNLOCKING)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
         round_ = cluster[leader]._core.studies.next_round
         cluster.kill(second)
         cluster.start(first)
@@ -198,7 +198,7 @@ async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tm
         leader = await cluster.led()
         study = cluster[leader]._core.studies.by_name["toy"]
         first = next(name for name in cluster.configs if name != leader)
-        with mock.patch.object(SumsParticipating, "_help_to_open", helping_until(lambda: bool(study.outcome))):
+        with mock.patch.object(SecAggParticipantHandler, "_help_to_open", helping_until(lambda: bool(study.outcome))):
             await cluster.until(lambda: bool(study.outcome) and cluster[leader]._core.studies.locked is not None)
             cluster.kill(first)
             await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=30.0)
@@ -211,7 +211,7 @@ async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_cla
     """The totals fall by what it tells in other rounds: numbers in coarse steps, and counts of a part of its rows."""
     read = dict[Round, Counts]()
 
-    def judged(told: Digits, agenda: Agenda, sites: int) -> Metrics | None:
+    def judged(told: Digits, agenda: RoundPlan, sites: int) -> Metrics | None:
         read[agenda.round] = Counts.summed(told, Counts.none(agenda.first.classes), sites)
         return read[agenda.round].metrics()
 
@@ -245,8 +245,8 @@ async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path
         core, models = cluster[leader]._core, cluster[leader]._shells.models
         aggregated, made = core.aggregator.aggregated, list[Digest]()
 
-        def lie(term: Term, round_: Round, what: Made, now: Monotonic) -> list[AggregatorAction]:
-            if core.aggregator.phase is not Phase.UNLOCKING:
+        def lie(term: Term, round_: Round, what: AggregationResult, now: Monotonic) -> list[AggregatorAction]:
+            if core.aggregator.phase is not AggregatorPhase.UNLOCKING:
                 return aggregated(term, round_, what, now)
             honest = models.need(what.digest, "")
             made.append(models.put(honest[:-4] + bytes(4)))

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 
 from appliance.config.config import Config
-from appliance.rounds.training import TrainerStanding
-from appliance.site.assignment import Assignment, HandedIn, Quality, SpareTime
+from appliance.rounds.training import TrainerStatus
+from appliance.site.assignment import Assignment, IdlePolicy, Quality, WorkResult
 from appliance.site.client import Ending
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.session import Session, trainer_for
@@ -46,15 +46,15 @@ class VirtualTrainer:
         self._models = models
         self._updates = updates
         self._present: tuple[Study, Session] | None = None
-        self.spare = SpareTime()
+        self.spare = IdlePolicy()
         self.after_batch: Callable[[Assignment], None] = lambda _: None
         self.gone = False
         self.batches = batches
 
-    def standing(self) -> TrainerStanding:
-        return TrainerStanding("trainer", "no trainer asks for work") if self.gone else TrainerStanding()
+    def standing(self) -> TrainerStatus:
+        return TrainerStatus("trainer", "no trainer asks for work") if self.gone else TrainerStatus()
 
-    def do(self, assignment: Assignment) -> HandedIn | None:
+    def do(self, assignment: Assignment) -> WorkResult | None:
         while self.gone and not assignment.is_over:
             pass_time(0.5)
         if assignment.is_over:
@@ -75,7 +75,7 @@ class VirtualTrainer:
             self._present = study, self._make(study)
         return self._present[1]
 
-    def _do(self, session: Session, assignment: Assignment) -> HandedIn | None:
+    def _do(self, session: Session, assignment: Assignment) -> WorkResult | None:
         order, trainer = assignment.order, session.trainer
 
         def tell(share: float, problem: str) -> Ending:
@@ -93,14 +93,14 @@ class VirtualTrainer:
         with self._updates.weights.arriving() as arriving:
             arriving.write(done.weights)
             first = trainer.fingerprint, trainer.classes, trainer.metrics
-            return HandedIn(arriving.keep(), done.samples, done.counts, *first, trainer.epsilon, done.kept)
+            return WorkResult(arriving.keep(), done.samples, done.counts, *first, trainer.epsilon, done.kept)
 
 
 @contextlib.asynccontextmanager
 async def virtual_trainer(
     models: ModelStore,
     updates: UpdateStore,
-    judgements: Judgements,
+    judgements: EvaluationStore,
     *,
     state: Path,
     most_bytes: int,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from appliance.mesh.dialling import DIAL_WITHIN_S
-from appliance.mesh.held import HeldConnection
+from appliance.mesh.held import BufferedConnection
 from appliance.mesh.lane import UNHEARD_S
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.words.ids import NodeName
@@ -156,7 +156,7 @@ class VirtualDialler:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"[Errno {errno.ECONNREFUSED}]")
         _check(mesh, other)
         wire = Wire(network, me, protocol, copy_context())
-        theirs = Wire(network, peer, HeldConnection(), other.context)
+        theirs = Wire(network, peer, BufferedConnection(), other.context)
         wire.other, theirs.other = theirs, wire
         network.wires |= {wire: None, theirs: None}
         wire.prove(peer, other.identity.serial, kind)
@@ -170,7 +170,7 @@ class VirtualDialler:
     ) -> asyncio.Transport:
         """Each says its name, and is believed."""
         assert isinstance(outer, Wire)
-        held = HeldConnection()
+        held = BufferedConnection()
         outer.set_protocol(held)
         held.connection_made(outer)
         mine = msgspec.json.encode([self._mesh.node, kind])

@@ -14,20 +14,20 @@ from typing import Any
 from appliance.aggregation.tensors import serialise
 from appliance.exchange.envelopes.format import parse_header
 from appliance.exchange.sealed.actions import OpenedUpdate
-from appliance.exchange.sum.agreement import Agreement
-from appliance.exchange.sum.work import Opened
+from appliance.exchange.sum.agreement import MaskAgreement
+from appliance.exchange.sum.work import UnmaskedSum
 from appliance.node.node import RunningNode
-from appliance.rounds.actions import Say
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.actions import BroadcastStatement
+from appliance.rounds.agenda import RoundPlan
 from appliance.site.assignment import Assignment
 from appliance.storage.checked import Absent
-from appliance.storage.models import KeptUpdate
+from appliance.storage.models import PendingUpdate
 from appliance.trainer.session import Session
 from appliance.words.errors import OperatorError
 from appliance.words.hours import DAY
 from appliance.words.ids import Digest, NodeName, Round, StudyName
-from appliance.words.messages import Opening, Sealed
-from appliance.words.models import Encoding, GlobalModel, LockedSum
+from appliance.words.messages import EnvelopeMessage, RoundAnnouncement
+from appliance.words.models import Encoding, GlobalModel, MaskedSum
 from tests.virtual.threads import pass_time
 from tests.virtual.trainer import VirtualTrainer
 
@@ -147,7 +147,7 @@ class Witness:
             self._demand(may_use_data, f"invariant 11: {name} works for {study.name}, which it has not approved")
             return do(session, assignment)
 
-        def watched_keep(update: KeptUpdate, weights: Digest) -> None:
+        def watched_keep(update: PendingUpdate, weights: Digest) -> None:
             self.authors[update.update_id] = name  # now: the node may die before it says that it has finished
             keep(update, weights)
 
@@ -158,7 +158,7 @@ class Witness:
 
         def watched_seal(*what: Any) -> Any:
             sealed = seal(*what)
-            if isinstance(sealed, Sealed):
+            if isinstance(sealed, EnvelopeMessage):
                 self._envelopes[parse_header(sealed.envelope).salt] = name
             return sealed
 
@@ -267,14 +267,14 @@ class Witness:
         work = node._shells.sums
         mask, open_ = work.mask, work.open
 
-        def watched_mask(agreement: Agreement, agenda: Agenda) -> memoryview | Absent:
+        def watched_mask(agreement: MaskAgreement, agenda: RoundPlan) -> memoryview | Absent:
             record = node._shells.participant_work._updates.get()
             masked = mask(agreement, agenda)
-            if isinstance(record, KeptUpdate):
+            if isinstance(record, PendingUpdate):
                 self._masked.setdefault(agreement.id, {})[name] = record.update_id
             return masked
 
-        def watched_open(locked: LockedSum, locks: list[bytes], agenda: Agenda) -> Opened:
+        def watched_open(locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
             first = self.sums.setdefault(locked.round, locked.roster)
             self._demand(first == locked.roster, f"invariant 13: two sums of round {locked.round} are opened")
             opened = open_(locked, locks, agenda)
@@ -295,10 +295,10 @@ class Witness:
         said: tuple[Round, bool] | None = None
         since = node._shells.clock()
 
-        def watched_say(action: Say) -> None:
+        def watched_say(action: BroadcastStatement) -> None:
             nonlocal said, since
             statement = action.statement
-            if isinstance(statement, Opening) and statement.sealed is not None:
+            if isinstance(statement, RoundAnnouncement) and statement.sealed is not None:
                 now = statement.round, statement.sealed.deliver
                 said, since = now, since if now == said else node._shells.clock()
             say(action)

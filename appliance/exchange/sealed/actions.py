@@ -2,27 +2,27 @@
 
 from dataclasses import dataclass
 
-from appliance.rounds.actions import AggregatorAction, ForExchange
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.gathering import Event
-from appliance.rounds.giving import GivingEvent
+from appliance.rounds.actions import AggregatorAction, ExchangeAction
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.gathering import CollectorEvent
+from appliance.rounds.giving import SubmitterEvent
 from appliance.words.ids import Digest, NodeName, Round, Term
 from appliance.words.models import Encoding
 
 
 @dataclass(frozen=True, slots=True)
-class StartCollecting(ForExchange):
+class StartCollecting(ExchangeAction):
     """Begin to collect the updates of the agenda's round; make a fresh round key and a key for tokens.
 
     Answer with ``TokenKeyMade``, or with ``Aggregator.aggregation_failed``.
     """
 
     term: Term
-    agenda: Agenda
+    agenda: RoundPlan
 
 
 @dataclass(frozen=True, slots=True)
-class SignToken(ForExchange):
+class SignToken(ExchangeAction):
     """Sign, blindly, the one token of a member in this round, and send it the signature."""
 
     member: NodeName
@@ -30,14 +30,14 @@ class SignToken(ForExchange):
 
 
 @dataclass(frozen=True, slots=True)
-class CountUpdate(ForExchange):
+class CountUpdate(ExchangeAction):
     """Add the opened update to the sum."""
 
     handle: int
 
 
 @dataclass(frozen=True, slots=True)
-class SendReceipt(ForExchange):
+class SendReceipt(ExchangeAction):
     """Seal a receipt to the reply key of the opened update, send it, and forget the update's arrays."""
 
     handle: int
@@ -46,8 +46,8 @@ class SendReceipt(ForExchange):
 
 
 @dataclass(frozen=True, slots=True)
-class AskToken(ForExchange):
-    """Ask the leader to sign this node's token of a round, blindly; answer with ``TokenHere``."""
+class RequestToken(ExchangeAction):
+    """Ask the leader to sign this node's token of a round, blindly; answer with ``TokenReceived``."""
 
     leader: NodeName
     term: Term
@@ -56,7 +56,7 @@ class AskToken(ForExchange):
 
 
 @dataclass(frozen=True, slots=True)
-class Deliver(ForExchange):
+class Deliver(ExchangeAction):
     """Seal the kept update to the announced key, with a fresh reply key in it, and send it on its way.
 
     Attributes:
@@ -71,14 +71,14 @@ class Deliver(ForExchange):
 
 
 @dataclass(frozen=True, slots=True)
-class TokenKeyMade(Event):
+class TokenKeyMade(CollectorEvent):
     """The round's keys are there, so the round can be announced."""
 
     token_key: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class TokenAsked(Event):
+class TokenRequested(CollectorEvent):
     """A member wants its token of the round."""
 
     member: NodeName
@@ -86,7 +86,7 @@ class TokenAsked(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class OpenedUpdate(Event):
+class OpenedUpdate(CollectorEvent):
     """What the aggregator's thread found in an envelope.
 
     Attributes:
@@ -104,19 +104,19 @@ class OpenedUpdate(Event):
     refusal: str
 
     def unwanted(self) -> list[AggregatorAction]:
-        """As ``Event.unwanted``: the update's author is told."""
+        """As ``CollectorEvent.unwanted``: the update's author is told."""
         return [SendReceipt(self.handle, accepted=False, reason="no round is open")]
 
 
 @dataclass(frozen=True, slots=True)
-class TokenHere(GivingEvent):
+class TokenReceived(SubmitterEvent):
     """The token of the round with this token key is here."""
 
     token_key: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class ReceiptCame(GivingEvent):
+class ReceiptReceived(SubmitterEvent):
     """A receipt was opened.
 
     Attributes:

@@ -9,10 +9,10 @@ from appliance.aggregation.state import network_in, parse_model
 from appliance.aggregation.tensors import Arrays, parse, serialise
 from appliance.aggregation.validation import parse_update
 from appliance.storage.checked import Absent
-from appliance.storage.models import KeptUpdate, ModelStore, Residual, ResidualStore
+from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore
 from appliance.words.errors import RemoteError, StateError
 from appliance.words.ids import StudyName
-from appliance.words.messages import Announcement
+from appliance.words.messages import LeaderKeyAnnouncement
 from appliance.words.models import Encoding, ModelLayout
 
 log = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ class UpdateEncoder:
         self._lock = threading.Lock()
         self._sealed: _Sealed | None = None
 
-    def encode(self, update: KeptUpdate, encoding: Encoding, announcement: Announcement) -> memoryview:
+    def encode(self, update: PendingUpdate, encoding: Encoding, announcement: LeaderKeyAnnouncement) -> memoryview:
         """Return the bytes of an update for the leader that announced this key.
 
         Raises:

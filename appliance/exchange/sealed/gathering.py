@@ -6,21 +6,21 @@ from appliance.exchange.sealed.actions import (
     SendReceipt,
     SignToken,
     StartCollecting,
-    TokenAsked,
     TokenKeyMade,
+    TokenRequested,
 )
 from appliance.rounds.actions import AggregatorAction
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.attendance import Attendance
-from appliance.rounds.gathering import LAST_CALL_S, Chair, Event, Gathered, Outcome
+from appliance.rounds.gathering import LAST_CALL_S, CollectionOutcome, CollectionResult, CollectorEvent, LeaderContext
 from appliance.words.ids import Monotonic, NodeName
-from appliance.words.locked_sums import Roster
-from appliance.words.messages import SealedTerms
+from appliance.words.locked_sums import Cohort
+from appliance.words.messages import SealingParameters
 from appliance.words.models import SampleTotal
 from appliance.words.sites import Absence, still_training
 
 
-class SealedGathering:
+class SealedCollector:
     """As ``Gathering``.
 
     Attributes:
@@ -28,9 +28,9 @@ class SealedGathering:
         refused: the reasons, by token.
     """
 
-    roster: Roster | None = None
+    roster: Cohort | None = None
 
-    def __init__(self, agenda: Agenda, chair: Chair) -> None:
+    def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
         """Begin without keys, and with no update."""
         self._agenda = agenda
         self._chair = chair
@@ -48,10 +48,10 @@ class SealedGathering:
         return bool(self._token_key)
 
     @property
-    def terms(self) -> SealedTerms | None:
+    def terms(self) -> SealingParameters | None:
         """As ``Gathering.terms``."""
         encoding = "float32" if self._agenda.kind != "train" else self._agenda.study.delivery.compression
-        return SealedTerms(self._token_key, self._deliver, encoding)
+        return SealingParameters(self._token_key, self._deliver, encoding)
 
     @property
     def counted(self) -> int:
@@ -72,12 +72,12 @@ class SealedGathering:
         """As ``Gathering.begin``."""
         return [StartCollecting(self._chair.term, self._agenda)]
 
-    def take(self, event: Event, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - the interface has a time
+    def take(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - the interface has a time
         """As ``Gathering.take``."""
         match event:
             case TokenKeyMade(token_key) if is_open:
                 self._token_key, self._is_news = token_key, True
-            case TokenAsked(member, blinded) if is_open and self._token_key:
+            case TokenRequested(member, blinded) if is_open and self._token_key:
                 return [SignToken(member, blinded)]
             case OpenedUpdate():
                 return self._take_update(event, is_open=is_open)
@@ -110,19 +110,19 @@ class SealedGathering:
             return "it was trained on another base model"
         return update.refusal
 
-    def look(self, round_: Attendance, now: Monotonic) -> Gathered:
+    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
         """As ``Gathering.look``."""
         electorate = self._chair.electorate
         if not self._deliver and (now >= self._last_call(round_) or not electorate.training(round_)):
             self._deliver = self._is_news = True
         is_news, self._is_news = self._is_news, False
-        outcome = Outcome.WAITING
+        outcome = CollectionOutcome.WAITING
         all_live = self.answered >= electorate.expected(round_, self.answered)
         if self.counted >= electorate.updates_needed and (all_live or now >= round_.deadline):
-            outcome = Outcome.ENOUGH
+            outcome = CollectionOutcome.ENOUGH
         elif now >= round_.deadline:
-            outcome = Outcome.TOO_FEW
-        return Gathered(outcome, is_news)
+            outcome = CollectionOutcome.TOO_FEW
+        return CollectionResult(outcome, is_news)
 
     def _last_call(self, round_: Attendance) -> float:
         """Return when finished updates are delivered at the latest, even if others still train."""

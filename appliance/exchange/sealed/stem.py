@@ -31,21 +31,21 @@ _REMEMBERED = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class HandOn:
+class ForwardToPeer:
     """Hand the envelope on to this peer."""
 
     peer: NodeName
 
 
 @dataclass(frozen=True, slots=True)
-class HandIn:
+class DeliverToLeader:
     """The stem ends here: deliver the envelope to the leader."""
 
 
-Way = HandOn | HandIn
+Way = ForwardToPeer | DeliverToLeader
 
 
-class Stem:
+class CrowdsRouter:
     """This node's part in the stems of all envelopes.
 
     Args:
@@ -77,13 +77,13 @@ class Stem:
             del self._visits[oldest]
         if self._visits[envelope_id] > VISITS:
             return None
-        return self._hop(relays) if self._random.random() < GOES_ON else HandIn()
+        return self._hop(relays) if self._random.random() < GOES_ON else DeliverToLeader()
 
     def _hop(self, relays: Collection[NodeName]) -> Way:
         choices = sorted({*relays, self._node})
         while True:
             chosen = self._random.choice(choices)
             if chosen != self._node:
-                return HandOn(chosen)
+                return ForwardToPeer(chosen)
             if self._random.random() >= GOES_ON:
-                return HandIn()
+                return DeliverToLeader()

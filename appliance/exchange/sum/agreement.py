@@ -1,6 +1,6 @@
 """One node's part in a roster, until its update can be masked: pair keys, its lock's shares, and the others' shares.
 
-Each holder asks each member with a ``SumKey``. The answer, a ``SumShare``, is all that the holder needs of that member.
+Each holder asks each member with a ``AdvertiseKeys``. The answer, a ``SeedShare``, is all that the holder needs of that member.
 The roster's id is in every key, so members that were told different rosters share none.
 """
 
@@ -18,7 +18,7 @@ from appliance.exchange.sum.masks import Masks
 from appliance.exchange.sum.shamir import SECRET_BYTES, deal
 from appliance.words.errors import RemoteError
 from appliance.words.ids import NodeName
-from appliance.words.locked_sums import Roster, SumKey, SumShare
+from appliance.words.locked_sums import AdvertiseKeys, Cohort, SeedShare
 from appliance.words.random import RandomBytes
 
 CHECK_BYTES = 32
@@ -41,7 +41,7 @@ def check_of(lock: bytes) -> bytes:
     return hashlib.sha256(b"p2pfl-node/lock/1\0" + lock).digest()
 
 
-class Agreement:
+class MaskAgreement:
     """Messages in, messages out; no I/O.
 
     Attributes:
@@ -51,18 +51,18 @@ class Agreement:
         held: for each member, ``check_of`` its lock, and a share of it.
     """
 
-    def __init__(self, me: NodeName, roster: Roster, threshold: int, random: RandomBytes) -> None:
+    def __init__(self, me: NodeName, roster: Cohort, threshold: int, random: RandomBytes) -> None:
         self.roster = roster
         self.id = roster.id
         self._me = me
         self._private = X25519PrivateKey.from_private_bytes(random(32))
         self._kem = MLKEM768PrivateKey.generate()
         self._public = self._private.public_key().public_bytes_raw()
-        self.key = SumKey(self.id, self._public, self._kem.public_key().public_bytes_raw())
+        self.key = AdvertiseKeys(self.id, self._public, self._kem.public_key().public_bytes_raw())
         self.lock = b""
         self.held: dict[NodeName, bytes] = {}
         self._dealt: dict[NodeName, bytes] = {}
-        self._answers: dict[NodeName, tuple[SumKey, SumShare]] = {}
+        self._answers: dict[NodeName, tuple[AdvertiseKeys, SeedShare]] = {}
         self._sent: dict[NodeName, _Kem] = {}
         self._heard: dict[NodeName, tuple[bytes, _Kem]] = {}
         self._is_used = False
@@ -82,7 +82,7 @@ class Agreement:
         """Whether this node holds a share of each lock, and each member with which it shares a mask has its key."""
         return not self.missing and (not self.lock or self._is_used or self._others() <= self._sent.keys())
 
-    def answer(self, peer: NodeName, key: SumKey) -> SumShare | None:
+    def answer(self, peer: NodeName, key: AdvertiseKeys) -> SeedShare | None:
         """Return the answer to a holder's key, the same each time; None if this node has no lock.
 
         Raises:
@@ -101,11 +101,11 @@ class Agreement:
             raise RemoteError("sum: not a valid ML-KEM key") from None
         kem = _Kem(secret, key.kem_key + sent)
         share_key = self._derive(b"share", (self._me, self._public), (peer, key.public_key), kem)
-        answer = SumShare(self.id, self._public, sent, AESGCM(share_key).encrypt(_NONCE, self._dealt[peer], self.id))
+        answer = SeedShare(self.id, self._public, sent, AESGCM(share_key).encrypt(_NONCE, self._dealt[peer], self.id))
         self._answers[peer], self._sent[peer] = (key, answer), kem
         return answer
 
-    def take(self, member: NodeName, share: SumShare) -> None:
+    def take(self, member: NodeName, share: SeedShare) -> None:
         """Take in a member's answer. Raises RemoteError if it can't be opened: both sides have different keys."""
         if member not in self.missing:
             return

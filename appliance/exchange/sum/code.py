@@ -14,7 +14,7 @@ _LARGEST = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Code:
+class Quantizer:
     """The scale of a round.
 
     Attributes:

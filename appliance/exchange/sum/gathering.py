@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from appliance.rounds.actions import AggregatorAction, Note
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.actions import AggregatorAction, LogMessage
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.attendance import Attendance
-from appliance.rounds.gathering import LAST_CALL_S, Chair, Event, Gathered, Outcome
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.gathering import LAST_CALL_S, CollectionOutcome, CollectionResult, CollectorEvent, LeaderContext
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic, NodeName
-from appliance.words.locked_sums import Roster, SumHeld, SumStuck
+from appliance.words.locked_sums import Cohort, SharesMissing, SharesStored
 from appliance.words.models import SampleTotal
 from appliance.words.quorum import blocking_set
 from appliance.words.sites import Absence, listed, still_training
@@ -20,7 +20,7 @@ PATIENCE_S = 6.0
 
 
 @dataclass(frozen=True, slots=True)
-class MaskedCame(Event):
+class MaskedUpdateReceived(CollectorEvent):
     """A member's masked update is here."""
 
     member: NodeName
@@ -28,11 +28,11 @@ class MaskedCame(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Told(Event):
+class ShareStatus(CollectorEvent):
     """A holder says whether it has its shares."""
 
     member: NodeName
-    message: SumHeld | SumStuck
+    message: SharesStored | SharesMissing
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class _Attempt:
         missing: what each holder said that it lacks of others.
     """
 
-    roster: Roster
+    roster: Cohort
     until: Monotonic
     absent: dict[NodeName, Absence]
     arrived: set[NodeName] = field(default_factory=set)
@@ -79,14 +79,14 @@ class _Attempt:
         return frozenset(found) or (silent if self.arrived else frozenset())
 
 
-class SummedGathering:
+class SecAggCollector:
     """As ``Gathering``. Nothing has to be made ready, and nothing is sealed."""
 
     is_ready = True
     terms = None
     samples: SampleTotal = 0
 
-    def __init__(self, agenda: Agenda, chair: Chair) -> None:
+    def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
         """Begin while the sites train."""
         self._agenda = agenda
         self._chair = chair
@@ -94,7 +94,7 @@ class SummedGathering:
         self._left_out: frozenset[NodeName] = frozenset()
 
     @property
-    def roster(self) -> Roster | None:
+    def roster(self) -> Cohort | None:
         """As ``Gathering.roster``."""
         return None if self._attempt is None else self._attempt.roster
 
@@ -112,53 +112,57 @@ class SummedGathering:
         """As ``Gathering.begin``."""
         return []
 
-    def take(self, event: Event, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
+    def take(self, event: CollectorEvent, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
         """As ``Gathering.take``."""
         attempt = self._attempt
         if attempt is None or not is_open:
             return []
         match event:
-            case MaskedCame(member, roster) if roster == attempt.roster.id:
+            case MaskedUpdateReceived(member, roster) if roster == attempt.roster.id:
                 attempt.arrived.add(member)
-            case Told(member, SumHeld(roster=roster)) if roster == attempt.roster.id:
+            case ShareStatus(member, SharesStored(roster=roster)) if roster == attempt.roster.id:
                 attempt.held.add(member)
-            case Told(member, SumStuck(roster=roster, missing=missing)) if roster == attempt.roster.id:
+            case ShareStatus(member, SharesMissing(roster=roster, missing=missing)) if roster == attempt.roster.id:
                 attempt.missing[member] = frozenset(missing)
         return []
 
-    def look(self, round_: Attendance, now: Monotonic) -> Gathered:
+    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
         """As ``Gathering.look``."""
         attempt, live = self._attempt, self._chair.electorate.up
         notes: list[AggregatorAction] = []
         if attempt is not None and attempt.is_complete:
-            return Gathered(Outcome.ENOUGH)
+            return CollectionResult(CollectionOutcome.ENOUGH)
         if attempt is not None and attempt.has_failed(live, now):
             out = attempt.at_fault(live)
             without = f", without {listed(out)}" if out else ""
-            notes.append(Note("info", f"round {round_.round} begins to add up its updates again{without}"))
+            notes.append(LogMessage("info", f"round {round_.round} begins to add up its updates again{without}"))
             self._left_out |= out
             self._attempt = None
-        return self._attempt_anew(round_, now, notes) if self._attempt is None else Gathered()
+        return self._attempt_anew(round_, now, notes) if self._attempt is None else CollectionResult()
 
-    def _attempt_anew(self, round_: Attendance, now: Monotonic, notes: list[AggregatorAction]) -> Gathered:
+    def _attempt_anew(self, round_: Attendance, now: Monotonic, notes: list[AggregatorAction]) -> CollectionResult:
         """Name the sites whose updates are added, once all have finished or the deadline is near."""
         electorate, study = self._chair.electorate, self._agenda.study
         members = electorate.able(round_) & round_.finished - self._left_out
         holders = self._holders
         if len(members) < electorate.updates_needed or len(holders) < self._helpers_needed:
-            return Gathered(Outcome.TOO_FEW if now >= round_.deadline else Outcome.WAITING, actions=notes)
+            return CollectionResult(
+                CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=notes
+            )
         if (same := self._agenda.sites) is not None:
             if not members.issuperset(same):
-                return Gathered(Outcome.TOO_FEW if now >= round_.deadline else Outcome.WAITING, actions=notes)
+                return CollectionResult(
+                    CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=notes
+                )
             members = frozenset(same)
         elif electorate.training(round_) - self._left_out and now < self._last_call(round_):
-            return Gathered(actions=notes)
+            return CollectionResult(actions=notes)
         chair = self._chair
         what = study.name, study.digest, self._agenda.round, next(chair.attempts), self._agenda.base
         names = (tuple(sorted(each)) for each in (electorate.members, members, holders))
-        roster = Roster(chair.cluster, chair.node, chair.term, *what, *names)
+        roster = Cohort(chair.cluster, chair.node, chair.term, *what, *names)
         self._attempt = _Attempt(roster, _patience(chair.transfer, now), self._reasons(round_))
-        return Gathered(is_news=True, actions=notes)
+        return CollectionResult(is_news=True, actions=notes)
 
     @property
     def _holders(self) -> frozenset[NodeName]:
@@ -202,5 +206,5 @@ class SummedGathering:
         return text
 
 
-def _patience(transfer: Transfer, now: Monotonic) -> Monotonic:
+def _patience(transfer: TransferTimeEstimate, now: Monotonic) -> Monotonic:
     return Monotonic(now + PATIENCE_S + 2 * transfer.seconds)

@@ -2,18 +2,18 @@
 
 from dataclasses import dataclass
 
-from appliance.rounds.actions import ParticipantAction, Tell
-from appliance.rounds.giving import ANSWER_S, FinishedUpdate, Given, GivingEvent, OpenRound
-from appliance.rounds.retry import Retry
-from appliance.rounds.step import Step
+from appliance.rounds.actions import ParticipantAction, SendToLeader
+from appliance.rounds.giving import ANSWER_S, FinishedUpdate, OpenRound, SubmissionResult, SubmitterEvent
+from appliance.rounds.retry import Backoff
+from appliance.rounds.step import ParticipantPhase
 from appliance.words.ids import Monotonic, Round
-from appliance.words.messages import Finished, Opening
+from appliance.words.messages import RoundAnnouncement, UpdateReady
 from appliance.words.sites import still_training
 from appliance.words.studies import Study
 
 
 @dataclass(frozen=True, slots=True)
-class MaskedTaken(GivingEvent):
+class MaskedUpdateAccepted(SubmitterEvent):
     """The leader has this node's masked update.
 
     Attributes:
@@ -24,14 +24,14 @@ class MaskedTaken(GivingEvent):
     key_id: bytes
 
 
-class SummedGiving:
+class SecAggSubmitter:
     """As ``Giving``."""
 
     reads_bodies = False
 
     def __init__(self) -> None:
-        self._tell_finished = Retry(first_s=ANSWER_S, most_s=30.0)
-        self._masked: MaskedTaken | None = None
+        self._tell_finished = Backoff(first_s=ANSWER_S, most_s=30.0)
+        self._masked: MaskedUpdateAccepted | None = None
 
     def learn(self, _: Study) -> None:
         """As ``Giving.learn``."""
@@ -40,33 +40,36 @@ class SummedGiving:
         """As ``Giving.reset``."""
         self._masked = None
 
-    def prepare(self, _: Opening, __: Monotonic) -> list[ParticipantAction]:
+    def prepare(self, _: RoundAnnouncement, __: Monotonic) -> list[ParticipantAction]:
         """As ``Giving.prepare``."""
         return []
 
-    def needs_base(self, opening: Opening) -> bool:
+    def needs_base(self, opening: RoundAnnouncement) -> bool:
         """As ``Giving.needs_base``: the difference to the base is masked."""
         return opening.kind == "train"
 
-    def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> Given:
+    def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """As ``Giving.give``: the rest follows when the leader sends the roster."""
         opening = round_.opening
-        if self._masked == MaskedTaken(opening.round, opening.key_id):
-            return Given(Step.SUMMED)
+        if self._masked == MaskedUpdateAccepted(opening.round, opening.key_id):
+            return SubmissionResult(ParticipantPhase.SUMMED)
         if self._tell_finished.takes((kept.update_id, opening.key_id), now):
-            return Given(Step.FINISHED, [Tell(opening.leader, Finished(opening.term, opening.round, kept.epsilon))])
-        return Given(Step.FINISHED)
+            return SubmissionResult(
+                ParticipantPhase.FINISHED,
+                [SendToLeader(opening.leader, UpdateReady(opening.term, opening.round, kept.epsilon))],
+            )
+        return SubmissionResult(ParticipantPhase.FINISHED)
 
-    def take(self, event: GivingEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
+    def take(self, event: SubmitterEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
         """As ``Giving.take``."""
-        if isinstance(event, MaskedTaken):
+        if isinstance(event, MaskedUpdateAccepted):
             self._masked = event
         return []
 
-    def waiting(self, step: Step, round_: OpenRound) -> tuple[str, Monotonic | None]:
+    def waiting(self, step: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
         """As ``Giving.waiting``."""
         opening = round_.opening
-        if step is Step.SUMMED:
+        if step is ParticipantPhase.SUMMED:
             return f"{step.value}: {opening.accepted} of {opening.expected} are there", round_.deadline
         text = still_training(opening.expected, opening.training, opening.kind)
         return f"round {opening.round}: {text}", round_.deadline

@@ -16,7 +16,7 @@ ATTEMPTS_KEPT = 8
 """How many rosters of a round are kept. Only the last one can be committed, but a lying leader may name more."""
 
 
-class RosterPart(Struct, frozen=True):
+class CohortSecrets(Struct, frozen=True):
     """This node's part in one roster.
 
     Attributes:
@@ -33,7 +33,7 @@ class RosterPart(Struct, frozen=True):
 class _Kept(Struct, frozen=True, forbid_unknown_fields=True):
     """``base``: of the sum that was opened."""
 
-    held: tuple[RosterPart, ...] = ()
+    held: tuple[CohortSecrets, ...] = ()
     opened: tuple[Round, RosterId] | None = None
     base: str = ""
 
@@ -41,7 +41,7 @@ class _Kept(Struct, frozen=True, forbid_unknown_fields=True):
 _decoder = msgspec.msgpack.Decoder(_Kept)
 
 
-class LockStore:
+class ShareStore:
     """One durable file, readable by its owner only, in a folder that is made if it is not there. Raises StateError.
 
     Safe to use from several threads.
@@ -55,13 +55,13 @@ class LockStore:
         self._path = folder / "locks"
         self._kept = read_or(_Kept(), self._path, self._MAGIC, _decoder.decode)
 
-    def keep(self, held: RosterPart) -> None:
+    def keep(self, held: CohortSecrets) -> None:
         """Make this node's part in a roster durable. What it has of earlier rounds is forgotten."""
         with self._mutex:
             others = (each for each in self._kept.held if each.round == held.round and each.roster != held.roster)
             self._write(msgspec.structs.replace(self._kept, held=(*others, held)[-ATTEMPTS_KEPT:]))
 
-    def claim(self, round_: Round, roster: RosterId, base: Digest) -> RosterPart | None:
+    def claim(self, round_: Round, roster: RosterId, base: Digest) -> CohortSecrets | None:
         """Return this node's part in a committed sum, after it is stored that this node helps to open that sum.
 
         None if it has none, or has helped to open another sum of this round, or has opened a later round's. After a

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.studies import Studies
 from appliance.words.ids import NodeName
-from appliance.words.locked_sums import Roster
+from appliance.words.locked_sums import Cohort
 
 
 @dataclass(frozen=True, slots=True)
-class Here:
+class LocalView:
     """What this node knows itself.
 
     Attributes:
@@ -26,7 +26,7 @@ class Here:
     liars: int = 0
 
 
-def problems_with(roster: Roster, here: Here) -> Iterator[str]:
+def problems_with(roster: Cohort, here: LocalView) -> Iterator[str]:
     """Yield what speaks against taking part in a roster of a known study."""
     found = here.studies.by_name[roster.study]
     head, privacy = found.lineage.head, found.study.privacy

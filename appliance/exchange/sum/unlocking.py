@@ -7,28 +7,28 @@ from collections.abc import Sequence
 from appliance.exchange.sum.agreement import CHECK_BYTES, check_of
 from appliance.exchange.sum.shamir import combine, value_at
 from appliance.words.ids import NodeName
-from appliance.words.locked_sums import Unlock
-from appliance.words.models import LockedSum
+from appliance.words.locked_sums import UnmaskShares
+from appliance.words.models import MaskedSum
 
 _TRIES = 200
 """How many sets of shares are tried for each lock, as some may be false; then more holders are waited for."""
 
 
-class Unlocking:
+class SeedRecovery:
     """One committed sum on its way to being opened.
 
     Attributes:
         liars: holders whose shares were false.
     """
 
-    def __init__(self, locked: LockedSum, threshold: int) -> None:
+    def __init__(self, locked: MaskedSum, threshold: int) -> None:
         self.locked = locked
         self._threshold = threshold
-        self._unlocks: dict[NodeName, Unlock] = {}
+        self._unlocks: dict[NodeName, UnmaskShares] = {}
         self._locks: dict[NodeName, bytes] = {}
         self.liars: set[NodeName] = set()
 
-    def take(self, holder: NodeName, unlock: Unlock) -> None:
+    def take(self, holder: NodeName, unlock: UnmaskShares) -> None:
         """Take in a holder's part; the first one counts."""
         if holder in self.locked.holders and holder not in self._unlocks:
             self._unlocks[holder] = unlock

@@ -25,19 +25,19 @@ from appliance.exchange.envelopes.format import EnvelopeKind
 from appliance.exchange.envelopes.keys import Suite, load_recipient
 from appliance.exchange.envelopes.padding import pad, padded_length
 from appliance.exchange.envelopes.seal import seal_parts
-from appliance.exchange.sum.agreement import Agreement
-from appliance.exchange.sum.code import REACH, Code
-from appliance.exchange.sum.keeping import RosterPart
+from appliance.exchange.sum.agreement import MaskAgreement
+from appliance.exchange.sum.code import REACH, Quantizer
+from appliance.exchange.sum.keeping import CohortSecrets
 from appliance.exchange.sum.masks import NUMBER_BYTES, MaskedNumbers, Masks
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.storage.checked import Absent
-from appliance.storage.models import KeptUpdate, ModelStore, UpdateStore
+from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.spool import SpoolFile
 from appliance.words.errors import ApplianceError, OperatorError, RemoteError
 from appliance.words.ids import Digest, NodeName
-from appliance.words.locked_sums import Unlock
-from appliance.words.messages import Announcement, Sealed, encode
-from appliance.words.models import MOST_SAMPLES, LockedSum, Metrics, SampleTotal
+from appliance.words.locked_sums import UnmaskShares
+from appliance.words.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
+from appliance.words.models import MOST_SAMPLES, MaskedSum, Metrics, SampleTotal
 
 AT_ONCE = 64 * 1024
 """Numbers at once: all streams' parts stay in the processor's cache."""
@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class UnmaskedSum:
     """What was in a sum.
 
     Attributes:
@@ -68,11 +68,11 @@ class Opened:
     judged: Metrics | None
 
 
-class SpoiltSumError(ApplianceError):
+class InvalidSumError(ApplianceError):
     """What was opened can't be the sum of honest updates. All members find the same."""
 
 
-class SumWork:
+class SecAggJobs:
     """Has no state but the node's disk."""
 
     def __init__(
@@ -84,7 +84,7 @@ class SumWork:
         self._updates = updates
         self._spool = spool
 
-    def mask(self, agreement: Agreement, agenda: Agenda) -> memoryview | Absent:
+    def mask(self, agreement: MaskAgreement, agenda: RoundPlan) -> memoryview | Absent:
         """Return the finished update with its masks on, as the content of a file. ``Absent`` if the update is lost.
 
         Raises:
@@ -103,9 +103,9 @@ class SumWork:
             file.write(masks.over(numbers).tobytes())
         return file.content()
 
-    def _check_scale(self, record: KeptUpdate, agenda: Agenda, sites: int) -> None:
+    def _check_scale(self, record: PendingUpdate, agenda: RoundPlan, sites: int) -> None:
         most = most_samples_of(self._models.view(agenda.base))
-        step = Code(sites, most).step(record.samples)
+        step = Quantizer(sites, most).step(record.samples)
         if step > COARSEST:
             raise OperatorError(
                 f"this site takes no part in {agenda.study.name}: a site says that it has up to {most} training rows, "
@@ -113,10 +113,10 @@ class SumWork:
                 "site has so many, stop the study, and start it again with aggregation.most_samples"
             )
 
-    def vector(self, record: KeptUpdate, agenda: Agenda, sites: int) -> Iterator[MaskedNumbers]:
+    def vector(self, record: PendingUpdate, agenda: RoundPlan, sites: int) -> Iterator[MaskedNumbers]:
         """Yield an update's vector, part by part."""
         base = self._models.need(agenda.base, "the base model")
-        code = Code(sites, most_samples_of(base))
+        code = Quantizer(sites, most_samples_of(base))
         weight = coarse(record.samples) if agenda.kind != "train" else code.weight(record.samples)
         if agenda.kind == "describe":
             told = _order_of(weight) + record.counts
@@ -145,15 +145,15 @@ class SumWork:
                     extra={"is_news": True},
                 )
 
-    def seal_unlock(self, held: RosterPart, secret: bytes, announcement: Announcement) -> Sealed:
+    def seal_unlock(self, held: CohortSecrets, secret: bytes, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
         """Seal this node's part in a committed sum to the leader, which answers under ``secret``."""
-        content = encode(Unlock(held.roster, held.lock, held.shares, secret))
+        content = encode(UnmaskShares(held.roster, held.lock, held.shares, secret))
         recipient = load_recipient(announcement.public_key, self._suite)
         padded = pad(padded_length(len(content)), content)
         envelope = seal_parts(padded, recipient, kind=EnvelopeKind.TO_LEADER, term=announcement.term, round=held.round)
-        return Sealed(memoryview(envelope))
+        return EnvelopeMessage(memoryview(envelope))
 
-    def length(self, agenda: Agenda) -> int:
+    def length(self, agenda: RoundPlan) -> int:
         """Return how many bytes each masked update of a round has. Raises ApplianceError if the base is not here."""
         head = _SAMPLES + _ONE + _told_digits(agenda)
         weights = sum(map(count_of, network_in(self._models.view(agenda.base)))) if agenda.kind == "train" else 0
@@ -170,7 +170,7 @@ class SumWork:
                 file.write(total.tobytes())
             return file.keep()
 
-    def open(self, locked: LockedSum, locks: list[bytes], agenda: Agenda) -> Opened:
+    def open(self, locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
         """Take the locks off a committed sum, calculate what follows from it, and make that durable.
 
         Every member does this, and finds the same bytes.
@@ -181,26 +181,26 @@ class SumWork:
         sites = len(locked.members)
         content = self._models.need(locked.digest, "the locked sum")
         if len(content) != self.length(agenda):
-            raise SpoiltSumError("the sum has another length than its round's updates")
+            raise InvalidSumError("the sum has another length than its round's updates")
         total, masks = np.frombuffer(content, "<u4"), Masks(subtracted=locks)
         head_size = _SAMPLES + _ONE + _told_digits(agenda)
         head = masks.over(total[:head_size])
         samples = int(digits.totals(head[:_SAMPLES], 2 * _SAMPLES)[0])
         if head[_SAMPLES] != sites or not 0 < samples <= sites * MOST_SAMPLES:
-            raise SpoiltSumError(f"it is not the sum of {sites} updates")
+            raise InvalidSumError(f"it is not the sum of {sites} updates")
         told = head[_SAMPLES + _ONE :]
         base = self._models.need(agenda.base, "the base model")
         if agenda.kind == "describe":
-            return Opened(self._models.put(_described(base, told, agenda)), samples, None)
+            return UnmaskedSum(self._models.put(_described(base, told, agenda)), samples, None)
         judged = _judged(told, agenda, sites)
         if agenda.kind == "judge":
-            return Opened(agenda.base, samples, judged)
-        mean = _mean(base, _Unmasked(total[head_size:], masks), Code(sites, most_samples_of(base)), samples)
+            return UnmaskedSum(agenda.base, samples, judged)
+        mean = _mean(base, _Unmasked(total[head_size:], masks), Quantizer(sites, most_samples_of(base)), samples)
         layout = network_in(base)
         strategy = strategy_for(agenda.study.aggregation, layout, lambda: parse_model(base, layout))
         strategy.add(mean, samples)
         model = serialise_model(strategy.result(), layout, facts_of(base))
-        return Opened(self._models.put(model), samples, judged)
+        return UnmaskedSum(self._models.put(model), samples, judged)
 
 
 def most_samples_of(model: bytes | memoryview) -> int:
@@ -224,7 +224,7 @@ class _Unmasked:
         return self._masks.over(part)
 
 
-def _mean(base: bytes, total: _Unmasked, code: Code, samples: int) -> dict[str, Array]:
+def _mean(base: bytes, total: _Unmasked, code: Quantizer, samples: int) -> dict[str, Array]:
     """Return the mean of the updates, each tensor in a row."""
     layout = network_in(base)
     before = in_memory(parse_model(base, layout))
@@ -233,12 +233,12 @@ def _mean(base: bytes, total: _Unmasked, code: Code, samples: int) -> dict[str, 
         for part in parts(values.size, AT_ONCE):
             change = code.mean(total.next(part.stop - part.start), samples)
             if np.abs(change).max() > REACH * (1 + 1e-3):
-                raise SpoiltSumError("its mean is further from the base than any honest update")
+                raise InvalidSumError("its mean is further from the base than any honest update")
             values[part] = before[name][part] + change
     return mean
 
 
-def _described(base: bytes, told: MaskedNumbers, agenda: Agenda) -> bytes:
+def _described(base: bytes, told: MaskedNumbers, agenda: RoundPlan) -> bytes:
     """Return the base with what the sites have told of their rows."""
     layout = network_in(base)
     arrays = parse_model(base, layout)
@@ -246,7 +246,7 @@ def _described(base: bytes, told: MaskedNumbers, agenda: Agenda) -> bytes:
         place = pooled_in(layout)
         pooled = ColumnSums.summed(told[_ORDERS:], agenda.first.columns).pooled()
         if place is None or place.shape != pooled.shape:
-            raise SpoiltSumError("the model has no place for what is known of the columns")
+            raise InvalidSumError("the model has no place for what is known of the columns")
         arrays = {**arrays, place.name: pooled}
     orders = np.flatnonzero(told[:_ORDERS])
     told_most = 10 ** int(orders.max()) if orders.size else MOST_SAMPLES
@@ -261,17 +261,17 @@ def _order_of(samples: int) -> bytes:
     return orders.tobytes()
 
 
-def _untold(agenda: Agenda) -> Counts:
+def _untold(agenda: RoundPlan) -> Counts:
     return Counts.none(agenda.first.classes, agenda.first.metrics)
 
 
-def _told_digits(agenda: Agenda) -> int:
+def _told_digits(agenda: RoundPlan) -> int:
     if agenda.kind == "describe":
         return _ORDERS + len(ColumnSums.none(agenda.first.columns).encode()) // 2
     return len(_untold(agenda).encode()) // 2
 
 
-def _judged(told: NDArray[Any], agenda: Agenda, sites: int) -> Metrics | None:
+def _judged(told: NDArray[Any], agenda: RoundPlan, sites: int) -> Metrics | None:
     try:
         return Counts.summed(told, _untold(agenda), sites).metrics()
     except RemoteError:

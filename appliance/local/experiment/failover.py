@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from appliance.local import paper
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.result import Bins, Histogram, ReportTable, Result
 from appliance.local.experiment.statistics import Durations
 from appliance.local.processes import LocalCluster, NodeProcess
@@ -27,7 +27,7 @@ class Kill(Struct, frozen=True):
     model_s: float
 
 
-def failover(laboratory: Laboratory, kills: int, seed: int) -> Result:
+def failover(laboratory: ExperimentRunner, kills: int, seed: int) -> Result:
     """Kill one leader after another. Raises OperatorError."""
     chance, safety = random.Random(seed), Safety()  # noqa: S311 - only for the times of the kills
     seen = []

@@ -22,7 +22,7 @@ START_WITHIN_S = 120.0
 NEVER_S = 86_400.0
 
 
-class Laboratory:
+class ExperimentRunner:
     """Makes clusters in a temporary folder.
 
     Attributes:
@@ -41,7 +41,7 @@ class Laboratory:
 
     @classmethod
     @contextlib.contextmanager
-    def opened(cls, data: Data, reporter: Reporter) -> Iterator["Laboratory"]:
+    def opened(cls, data: Data, reporter: Reporter) -> Iterator["ExperimentRunner"]:
         """Yield a laboratory; its folder is removed at the end."""
         with tempfile.TemporaryDirectory(prefix="p2pfl-experiment-", ignore_cleanup_errors=True) as folder:
             yield cls(data, reporter, Path(folder))

@@ -8,14 +8,14 @@ import msgspec
 from msgspec import Struct
 
 from appliance.config.cluster import ClusterPlan
-from appliance.local.experiment.laboratory import NODES, Laboratory
+from appliance.local.experiment.laboratory import NODES, ExperimentRunner
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.processes import LocalCluster
 from appliance.local.watch import fullest, statuses, until
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, UpdateView
 from appliance.words.ids import NodeName, Round, StudyName
-from appliance.words.requests import Steer
+from appliance.words.requests import SetStudyState
 from appliance.words.settings import Aggregation, Delivery, Rounds, Training
 from appliance.words.sites import REASONS
 
@@ -40,7 +40,7 @@ class Trial(Struct, frozen=True):
     diverged: bool
 
 
-def learning_rate(laboratory: Laboratory, rounds: int) -> Result:
+def learning_rate(laboratory: ExperimentRunner, rounds: int) -> Result:
     """Train a fresh network at each learning rate, each in a study of its own, on five nodes. Raises OperatorError."""
     epochs = 1 if laboratory.is_mnist else DIGITS_EPOCHS
     plan = _plan(laboratory, rounds, Training(learning_rate=RATES[0], epochs=epochs, batch_size=BATCH_SIZE))
@@ -56,7 +56,7 @@ def learning_rate(laboratory: Laboratory, rounds: int) -> Result:
                 api.start_study(study, None)
             trial = _watched(cluster, study.name, rate, rounds)
             if trial.diverged:
-                api.ask(Steer(study.name, "stop"))
+                api.ask(SetStudyState(study.name, "stop"))
             laboratory.reporter.say(f"learning rate {rate:g}: {_said(trial)}")
             trials.append(trial)
     return result_of(trials, rounds, epochs, is_mnist=laboratory.is_mnist)
@@ -68,7 +68,7 @@ def _said(trial: Trial) -> str:
     return "accuracy {0.accuracy:.2%}, loss {0.loss:.4f}".format(trial.models[-1])
 
 
-def _plan(laboratory: Laboratory, rounds: int, training: Training) -> ClusterPlan:
+def _plan(laboratory: ExperimentRunner, rounds: int, training: Training) -> ClusterPlan:
     return ClusterPlan(
         nodes=NODES,
         data=laboratory.data,

@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from appliance.local import paper
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.result import ReportTable, Result, Span, Spans
 from appliance.local.watch import elections, fullest, leader_of_all, until
 from appliance.node.elections import Election
@@ -45,7 +45,7 @@ class Turn(Struct, frozen=True):
         return self.end is not None and self.end - self.begin >= WHOLE * PERIOD_S
 
 
-def rotation(laboratory: Laboratory, periods: int) -> Result:
+def rotation(laboratory: ExperimentRunner, periods: int) -> Result:
     """Run five nodes until ``periods`` periods are over. Raises OperatorError."""
     plan = msgspec.structs.replace(laboratory.flat_out(DIGITS_EPOCHS), consensus=Consensus(period_s=PERIOD_S))
     said = 0

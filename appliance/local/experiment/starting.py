@@ -5,7 +5,7 @@ from threading import Event
 
 import msgspec
 
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.paper import INITIAL_ACCURACY
 from appliance.words.errors import OperatorError
 from appliance.words.settings import Data, Training
@@ -13,7 +13,7 @@ from appliance.words.settings import Data, Training
 MOST_PASSES = 100
 
 
-def starting_model(laboratory: Laboratory, data: Data, training: Training) -> Path:
+def starting_model(laboratory: ExperimentRunner, data: Data, training: Training) -> Path:
     """Train a fresh network on one shard, one epoch after another, until the paper's initial accuracy is reached.
 
     It is judged on all held-out images. A node alone would have only a few hundred.

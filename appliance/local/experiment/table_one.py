@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from appliance.config.cluster import ClusterPlan
 from appliance.local import paper
-from appliance.local.experiment.laboratory import NODES, Laboratory
+from appliance.local.experiment.laboratory import NODES, ExperimentRunner
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.starting import starting_model
 from appliance.local.experiment.statistics import Spread
@@ -76,7 +76,7 @@ class Run(Struct, frozen=True):
         return self.aggregated.accuracy - self.accuracy
 
 
-def table_one(laboratory: Laboratory, seeds: int) -> Result:
+def table_one(laboratory: ExperimentRunner, seeds: int) -> Result:
     """Run the experiment once for each seed from 0. Raises OperatorError."""
     settings = MNIST if laboratory.is_mnist else DIGITS
     runs = []
@@ -93,12 +93,12 @@ def table_one(laboratory: Laboratory, seeds: int) -> Result:
     return result_of(runs, settings, is_mnist=laboratory.is_mnist)
 
 
-def _start(laboratory: Laboratory, settings: Settings, seed: int) -> Path:
+def _start(laboratory: ExperimentRunner, settings: Settings, seed: int) -> Path:
     last = laboratory.shards(first=settings.start_shards - 1, of=settings.start_shards, seed=seed)
     return starting_model(laboratory, last, msgspec.structs.replace(settings.start_training, seed=seed))
 
 
-def _run(laboratory: Laboratory, settings: Settings, seed: int, start: Path) -> Run:
+def _run(laboratory: ExperimentRunner, settings: Settings, seed: int, start: Path) -> Run:
     training = msgspec.structs.replace(settings.training, seed=seed)
     plan = ClusterPlan(
         nodes=NODES,

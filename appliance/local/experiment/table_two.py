@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.result import ReportTable, Result
 from appliance.local.processes import NodeProcess
 from appliance.local.timeline import LETTERS, Row, Timeline
@@ -26,7 +26,7 @@ class TableRow(Struct, frozen=True):
     row: Row
 
 
-def table_two(laboratory: Laboratory) -> Result:
+def table_two(laboratory: ExperimentRunner) -> Result:
     """Start a cluster, ask its leader to resign, and record all nodes' roles. Raises OperatorError."""
     reporter = laboratory.reporter
     reporter.step("five nodes start", 0, STEPS)

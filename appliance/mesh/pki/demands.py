@@ -7,20 +7,20 @@ from cryptography import x509
 
 from appliance.mesh.pki.certificates import MALFORMED, has_signed, node_name_of
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.errors import RemoteError
-from appliance.words.requests import Demand, Demanded, read_demand
+from appliance.words.requests import SignedRequest, SiteRequest, read_demand
 
 _LABEL = b"p2pfl-node/demand/1\x00"
 
 
-def sign(demand: Demand, identity: NodeIdentity, cluster: str) -> Demanded:
+def sign(demand: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
     """Return a demand with this node's signature."""
     content = msgspec.msgpack.encode(demand)
-    return Demanded(0.0, content, identity.certificate_der, identity.sign_raw(_content(cluster, content)))
+    return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_content(cluster, content)))
 
 
-def check(demanded: Demanded, trust: Trust, cluster: str) -> Demand:
+def check(demanded: SignedRequest, trust: TrustStore, cluster: str) -> SiteRequest:
     """Return what a site wants. Raises RemoteError unless that site has signed it.
 
     Neither expiry nor revocation counts here, so that all nodes admit the same entries to their logs.
@@ -37,7 +37,7 @@ def check(demanded: Demanded, trust: Trust, cluster: str) -> Demand:
     return demand
 
 
-def is_current(demanded: Demanded, trust: Trust, now: datetime) -> bool:
+def is_current(demanded: SignedRequest, trust: TrustStore, now: datetime) -> bool:
     """Tell whether the certificate of a request that has passed ``check`` is neither revoked nor expired."""
     certificate = x509.load_der_x509_certificate(demanded.certificate)
     return certificate.serial_number not in trust.revoked and now <= certificate.not_valid_after_utc

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from appliance.mesh.pki.authority import certificate_pem, key_pem
 from appliance.mesh.pki.certificates import MALFORMED, node_name_of
 from appliance.mesh.pki.statements import signed_content
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.files import write_atomically
 from appliance.storage.guarded import read_file, read_guarded
 from appliance.words.errors import OperatorError
@@ -36,7 +36,7 @@ class NodeIdentity:
     def __init__(
         self,
         files: Identity,
-        trust: Trust,
+        trust: TrustStore,
         authority: x509.Certificate,
         certificate: x509.Certificate,
         key: EllipticCurvePrivateKey,
@@ -63,7 +63,7 @@ class NodeIdentity:
             OperatorError: one sentence that names the file and says what to do.
         """
         now = now or datetime.now(UTC)
-        trust = Trust.read(files.ca)
+        trust = TrustStore.read(files.ca)
         certificate = read_certificate(files.certificate)
         key = _private_key(files.private_key)
         place = files.certificate
@@ -113,7 +113,7 @@ class NodeIdentity:
         )
         return [(whose, path, (end - now) / timedelta(days=1)) for whose, path, end in ends]
 
-    def rely_on(self, trust: Trust, path: Path) -> None:
+    def rely_on(self, trust: TrustStore, path: Path) -> None:
         """Use ``trust`` in all TLS settings that are made from now on. TLS reads it from a file, which is written to
         ``path``. Raises StateError.
         """

@@ -15,7 +15,7 @@ from appliance.mesh.pki.authority import Authority, certificate_pem
 from appliance.mesh.pki.certificates import is_valid_at, node_name_of
 from appliance.mesh.pki.identity import read_certificate
 from appliance.mesh.pki.revocations import RevocationList, revoke
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.files import write_atomically
 from appliance.storage.guarded import read_file, read_guarded
 from appliance.words.errors import OperatorError, RemoteError
@@ -25,21 +25,21 @@ _PUBLIC = 0o644
 
 
 @dataclass(frozen=True)
-class Registry:
+class CaStore:
     """An authority, and what it has done so far."""
 
     folder: Path
     authority: Authority
 
     @classmethod
-    def open(cls, folder: Path) -> "Registry":
+    def open(cls, folder: Path) -> "CaStore":
         """Read an authority's folder. Raises OperatorError."""
         return cls(folder, Authority.parse(read_guarded(folder / "ca.key"), read_file(folder / "ca.pem")))
 
     @property
     def revoked(self) -> RevocationList:
         """What is revoked so far. Raises OperatorError if the file is damaged."""
-        trust, path = Trust.read(self.folder / "ca.pem"), self.folder / "revoked.pem"
+        trust, path = TrustStore.read(self.folder / "ca.pem"), self.folder / "revoked.pem"
         if not path.exists():
             return trust.lists[0]
         try:

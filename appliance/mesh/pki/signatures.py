@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from appliance.mesh.pki.authority import certificate_pem
 from appliance.mesh.pki.certificates import MALFORMED, has_signed, node_name_of
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.files import write_atomically
 from appliance.words.errors import RemoteError, StateError
 from appliance.words.ids import NodeName
@@ -20,7 +20,7 @@ _MOST = 8
 """How many certificates of each node are kept, the newest ones: earlier proofs were signed with the former key."""
 
 
-class Certificates:
+class ConsensusSigner:
     """Implements ``appliance.consensus.signatures.Signatures``. What it has learnt is kept in a file.
 
     Whether a certificate is expired or revoked does not count here: nodes would judge the same proof differently.
@@ -34,7 +34,7 @@ class Certificates:
     """
 
     def __init__(
-        self, identity: Callable[[], NodeIdentity], trust: Callable[[], Trust], cluster: str, file: Path
+        self, identity: Callable[[], NodeIdentity], trust: Callable[[], TrustStore], cluster: str, file: Path
     ) -> None:
         self._identity = identity
         self._trust = trust

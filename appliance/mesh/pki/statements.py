@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from cryptography import x509
 
 from appliance.mesh.pki.certificates import MALFORMED, has_signed, is_valid_at, node_name_of
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.clock import WallClock, wall_clock
 from appliance.words.errors import RemoteError
 from appliance.words.ids import NodeName
-from appliance.words.messages import LeaderStatement, Signed, decode_statement
+from appliance.words.messages import LeaderStatement, SignedStatement, decode_statement
 
 _SIGNATURE_LABEL = b"p2pfl-node/statement/1\x00"
 _CACHED_CERTIFICATES = 64
@@ -35,7 +35,7 @@ class StatementVerifier:
 
     def __init__(
         self,
-        trust: Trust,
+        trust: TrustStore,
         cluster: str,
         members: Iterable[NodeName],
         clock: WallClock = wall_clock,
@@ -46,7 +46,7 @@ class StatementVerifier:
         self._clock = clock
         self._known: OrderedDict[bytes, tuple[NodeName, x509.Certificate]] = OrderedDict()
 
-    def set_trust(self, trust: Trust) -> None:
+    def set_trust(self, trust: TrustStore) -> None:
         """Believe the certificates of these authorities from now on, and no others."""
         self._trust = trust
         self._known.clear()
@@ -56,7 +56,7 @@ class StatementVerifier:
         self._members = frozenset(members)
         self._known.clear()
 
-    def verify(self, signed: Signed) -> tuple[NodeName, LeaderStatement]:
+    def verify(self, signed: SignedStatement) -> tuple[NodeName, LeaderStatement]:
         """Return who made a statement, and the statement.
 
         This does not check that the signer leads the statement's term: a caller that knows the terms does.

@@ -21,19 +21,19 @@ _LIST = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----\n?", re.
 
 
 @dataclass(frozen=True)
-class Trust:
+class TrustStore:
     """The authorities, and their lists in the same order."""
 
     authorities: tuple[x509.Certificate, ...]
     lists: tuple[RevocationList, ...]
 
     @classmethod
-    def of(cls, authority: Authority) -> "Trust":
+    def of(cls, authority: Authority) -> "TrustStore":
         """Return the trust in a new authority, which has revoked nothing."""
         return cls((authority.certificate,), (revoke(authority, ()),))
 
     @classmethod
-    def read(cls, path: Path) -> "Trust":
+    def read(cls, path: Path) -> "TrustStore":
         """Read a file with what ``pem`` returns. Raises OperatorError."""
         content = read_file(path)
         try:
@@ -62,7 +62,7 @@ class Trust:
         """Return the authority that issued a certificate as a node's; None if none of these did."""
         return next((each for each in self.authorities if is_issued_by(certificate, each)), None)
 
-    def newer(self, content: bytes) -> "Trust":
+    def newer(self, content: bytes) -> "TrustStore":
         """Return this trust with a revocation list, PEM or DER, if that is newer.
 
         Raises:
@@ -76,16 +76,16 @@ class Trust:
                 problem = error
         raise problem
 
-    def merged(self, other: "Trust") -> "Trust":
+    def merged(self, other: "TrustStore") -> "TrustStore":
         """Return these authorities, with the newest lists of both."""
         known = dict(zip(other.authorities, other.lists, strict=True))
         return self._with({place: known[each] for place, each in enumerate(self.authorities) if each in known})
 
-    def _with(self, lists: dict[int, RevocationList]) -> "Trust":
+    def _with(self, lists: dict[int, RevocationList]) -> "TrustStore":
         newest = (
             max(each, lists.get(place, each), key=lambda found: found.number) for place, each in enumerate(self.lists)
         )
-        return Trust(self.authorities, tuple(newest))
+        return TrustStore(self.authorities, tuple(newest))
 
 
 def _newest(lists: Iterable[bytes], authority: x509.Certificate) -> RevocationList:

@@ -5,22 +5,22 @@ from typing import assert_never
 
 from appliance.exchange.sealed import actions as do
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.lost_models import look_for
 from appliance.node.outlets import CarryOut, ignore
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.shells import Shells
-from appliance.rounds.agenda import Agenda
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.shells import Services
+from appliance.rounds.agenda import RoundPlan
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName, Term
-from appliance.words.messages import TokenWanted
+from appliance.words.messages import TokenRequest
 
 
-class SealedLeading:
+class SealedAggregatorHandler:
     """Its methods run on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, outbound: Outbound, *, carry_out: CarryOut
+        self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
     ) -> None:
         self._core = core
         self._shells = shells
@@ -37,10 +37,10 @@ class SealedLeading:
             self._errands.refused("an update", update.refusal)
         self._carry_out(self._core.aggregator.take(update, self._now()))
 
-    def take(self, member: NodeName, wanted: TokenWanted) -> None:
+    def take(self, member: NodeName, wanted: TokenRequest) -> None:
         """A member asks for its token."""
         if member in self._core.aggregator.electorate.members:
-            asked, of = do.TokenAsked(member, wanted.blinded), (wanted.term, wanted.round)
+            asked, of = do.TokenRequested(member, wanted.blinded), (wanted.term, wanted.round)
             self._carry_out(self._core.aggregator.take(asked, self._now(), of=of))
 
     def perform(self, action: do.StartCollecting | do.SignToken | do.CountUpdate | do.SendReceipt) -> None:
@@ -59,7 +59,7 @@ class SealedLeading:
             case _:
                 assert_never(action)
 
-    def _start(self, term: Term, agenda: Agenda) -> None:
+    def _start(self, term: Term, agenda: RoundPlan) -> None:
         aggregator, round_ = self._core.aggregator, agenda.round
 
         def begun(token_key: bytes) -> None:

@@ -3,24 +3,24 @@
 import functools
 from typing import assert_never
 
-from appliance.exchange.sealed.actions import AskToken, Deliver, TokenHere
+from appliance.exchange.sealed.actions import Deliver, RequestToken, TokenReceived
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.lost_models import look_for
 from appliance.node.outlets import CarryOut
-from appliance.node.sealed.outbound import Outbound
-from appliance.node.shells import Shells
+from appliance.node.sealed.outbound import EnvelopeSender
+from appliance.node.shells import Services
 from appliance.storage.checked import Absent
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName
-from appliance.words.messages import Sealed, TokenSigned
+from appliance.words.messages import EnvelopeMessage, TokenReply
 
 
-class SealedParticipating:
+class SealedParticipantHandler:
     """Its methods run on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, outbound: Outbound, *, carry_out: CarryOut
+        self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
     ) -> None:
         self._core = core
         self._shells = shells
@@ -28,12 +28,12 @@ class SealedParticipating:
         self._errands = errands
         self._outbound = outbound
         self._carry_out = carry_out
-        self._asked: AskToken | None = None
+        self._asked: RequestToken | None = None
 
-    def perform(self, action: AskToken | Deliver) -> None:
+    def perform(self, action: RequestToken | Deliver) -> None:
         """Carry out an action of the participant's side."""
         match action:
-            case AskToken():
+            case RequestToken():
                 self._asked = action
                 ask = functools.partial(self._work.ask_token, action.term, action.round, action.token_key)
                 self._errands.aside(ask, functools.partial(self._shells.mesh.send, action.leader), self._token_failed)
@@ -42,14 +42,14 @@ class SealedParticipating:
             case _:
                 assert_never(action)
 
-    def take(self, peer: NodeName, message: TokenSigned) -> None:
+    def take(self, peer: NodeName, message: TokenReply) -> None:
         """The leader has signed this node's token."""
         asked = self._asked
         if peer != self._core.leader or asked is None or (asked.term, asked.round) != (message.term, message.round):
             return
 
         def taken(_: None) -> None:
-            self._carry_out(self._core.participant.take(TokenHere(asked.token_key), self._now()))
+            self._carry_out(self._core.participant.take(TokenReceived(asked.token_key), self._now()))
 
         take = functools.partial(self._work.take_token, asked.token_key, message.signature)
         self._errands.aside(take, taken, self._token_failed)
@@ -68,7 +68,7 @@ class SealedParticipating:
             seal = functools.partial(self._work.seal_update, *what)
             self._errands.aside(seal, functools.partial(self._update_sealed, action), self._not_sealed)
 
-    def _update_sealed(self, action: Deliver, sealed: Sealed | Absent | None) -> None:
+    def _update_sealed(self, action: Deliver, sealed: EnvelopeMessage | Absent | None) -> None:
         self._errands.mended("envelopes")
         if isinstance(sealed, Absent):
             lost = self._core.participant.update_lost(action.update_id, sealed.reason, self._now())

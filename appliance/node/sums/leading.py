@@ -3,26 +3,39 @@
 import functools
 
 from appliance.exchange.envelopes.seal import seal_under_key
-from appliance.exchange.sum.gathering import MaskedCame, Told
-from appliance.exchange.sum.unlocking import Unlocking
-from appliance.exchange.sum.work import SpoiltSumError
+from appliance.exchange.sum.gathering import MaskedUpdateReceived, ShareStatus
+from appliance.exchange.sum.unlocking import SeedRecovery
+from appliance.exchange.sum.work import InvalidSumError
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.outlets import CarryOut
-from appliance.node.shells import Shells
-from appliance.node.sums.participating import SumsParticipating
+from appliance.node.shells import Services
+from appliance.node.sums.participating import SecAggParticipantHandler
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Made, Phase
+from appliance.rounds.collected import AggregationResult, AggregatorPhase
 from appliance.words.errors import ApplianceError, RemoteError
 from appliance.words.ids import Digest, Monotonic, NodeName, Round
-from appliance.words.locked_sums import Locks, Masked, SumHeld, SumStuck, Taken, Unlock
+from appliance.words.locked_sums import (
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 
 
-class SumsLeading:
+class SecAggAggregatorHandler:
     """Its methods run on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, member: SumsParticipating, *, carry_out: CarryOut
+        self,
+        core: NodeCore,
+        shells: Services,
+        errands: Executor,
+        member: SecAggParticipantHandler,
+        *,
+        carry_out: CarryOut,
     ) -> None:
         """``member``: this node's own side, which opens the sum as all others do."""
         self._core = core
@@ -33,11 +46,11 @@ class SumsLeading:
         self._roster = b""
         self._length = 0
         self._arrived: dict[NodeName, memoryview] = {}
-        self._opening: Unlocking | None = None
+        self._opening: SeedRecovery | None = None
         self._secrets: dict[NodeName, bytes] = {}
         self._locks: list[bytes] = []
 
-    def take(self, peer: NodeName, message: Masked) -> None:
+    def take(self, peer: NodeName, message: MaskedUpdate) -> None:
         """A member hands in its masked update. Raises RemoteError if that has a wrong length."""
         roster, agenda = self._core.aggregator.roster, self._core.aggregator.agenda
         if roster is None or agenda is None or message.roster != roster.id or peer not in roster.members:
@@ -52,13 +65,13 @@ class SumsLeading:
         if len(message.numbers) != self._length:
             raise RemoteError(f"sum: its masked update has {len(message.numbers)} bytes instead of {self._length}")
         self._arrived.setdefault(peer, message.numbers)
-        self._shells.mesh.send(peer, Taken(roster.id))
-        self._carry_out(self._core.aggregator.take(MaskedCame(peer, roster.id), self._now()))
+        self._shells.mesh.send(peer, MaskedUpdateAck(roster.id))
+        self._carry_out(self._core.aggregator.take(MaskedUpdateReceived(peer, roster.id), self._now()))
 
-    def told(self, peer: NodeName, message: SumHeld | SumStuck) -> None:
+    def told(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
         """A holder says whether it has its shares."""
         of = message.term, message.round
-        self._carry_out(self._core.aggregator.take(Told(peer, message), self._now(), of=of))
+        self._carry_out(self._core.aggregator.take(ShareStatus(peer, message), self._now(), of=of))
 
     def has(self, round_: Round) -> bool:
         """Tell whether the updates of a round are masked, so that they are to be added up."""
@@ -72,7 +85,7 @@ class SumsLeading:
 
         def added(digest: Digest) -> None:
             self._carry_out(self._core.model_stored(digest, self._now()))
-            self._carry_out(aggregator.aggregated(action.term, action.round, Made(digest), self._now()))
+            self._carry_out(aggregator.aggregated(action.term, action.round, AggregationResult(digest), self._now()))
 
         def failed(error: Exception) -> None:
             self._errands.failed("aggregation", error)
@@ -80,7 +93,7 @@ class SumsLeading:
 
         self._errands.on_aggregator(functools.partial(self._shells.sums.add, arrived), added, failed)
 
-    def unlocked(self, holder: NodeName, unlock: Unlock) -> None:
+    def unlocked(self, holder: NodeName, unlock: UnmaskShares) -> None:
         """A holder helps to open the committed sum."""
         locked = self._core.studies.locked
         if locked is None or unlock.roster != locked.roster or not self._core.is_leading:
@@ -89,7 +102,7 @@ class SumsLeading:
         if opening is None or opening.locked != locked:
             privacy = self._core.studies.by_name[locked.study].study.privacy
             threshold = privacy.threshold(locked.voters, self._core.aggregator.electorate.liars)
-            opening = self._opening = Unlocking(locked, threshold)
+            opening = self._opening = SeedRecovery(locked, threshold)
             self._secrets.clear()
             self._locks = []
         self._secrets[holder] = unlock.reply_secret
@@ -118,22 +131,22 @@ class SumsLeading:
         for holder, secret in secrets.items():
             if holder != self._core.node:
                 content = seal_under_key(b"".join(self._locks), secret, term=self._core.term, round=locked.round)
-                self._shells.mesh.send(holder, Locks(locked.roster, content))
+                self._shells.mesh.send(holder, SelfMaskSeeds(locked.roster, content))
 
     def advance(self) -> None:
         """Tell the aggregator what was in the sum that it waits for."""
         aggregator, locked = self._core.aggregator, self._core.studies.locked
-        if aggregator.phase is not Phase.UNLOCKING or locked is None:
+        if aggregator.phase is not AggregatorPhase.UNLOCKING or locked is None:
             return
         if self._locks and self._opening is not None and self._opening.locked == locked:
             self._member.open(locked, self._locks)  # the sum's bytes may have come only now
         if self._member.opened is None or self._member.opened[0] != locked:
             return
         opened, what = self._member.opened[1], (self._core.term, locked.round)
-        if isinstance(opened, SpoiltSumError):
+        if isinstance(opened, InvalidSumError):
             self._carry_out(aggregator.sum_spoilt(*what, str(opened), self._now()))
         else:
-            made = Made(opened.digest, opened.judged, opened.samples)
+            made = AggregationResult(opened.digest, opened.judged, opened.samples)
             self._carry_out(aggregator.aggregated(*what, made, self._now()))
 
     def _now(self) -> Monotonic:

@@ -9,24 +9,33 @@ from collections.abc import Callable, Sequence
 from appliance.exchange.envelopes.format import parse_header
 from appliance.exchange.envelopes.keys import round_key_id
 from appliance.exchange.envelopes.seal import open_under_key
-from appliance.exchange.sum.agreement import CHECK_BYTES, Agreement, check_of
-from appliance.exchange.sum.giving import MaskedTaken
-from appliance.exchange.sum.keeping import RosterPart
+from appliance.exchange.sum.agreement import CHECK_BYTES, MaskAgreement, check_of
+from appliance.exchange.sum.giving import MaskedUpdateAccepted
+from appliance.exchange.sum.keeping import CohortSecrets
 from appliance.exchange.sum.shamir import SECRET_BYTES
-from appliance.exchange.sum.work import Opened, SpoiltSumError
+from appliance.exchange.sum.work import InvalidSumError, UnmaskedSum
 from appliance.node.core import NodeCore
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.outlets import CarryOut
-from appliance.node.shells import Shells
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.retry import Retry
+from appliance.node.shells import Services
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.retry import Backoff
 from appliance.storage.checked import Absent
 from appliance.validation.context import Unmasked
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName, Term
-from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken
-from appliance.words.messages import Sealed
-from appliance.words.models import LockedSum
+from appliance.words.locked_sums import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+)
+from appliance.words.messages import EnvelopeMessage
+from appliance.words.models import MaskedSum
 
 STUCK_AFTER = 2
 """Questions to a member without an answer; then the leader is told."""
@@ -35,11 +44,17 @@ SECRETS_HELD = 8
 log = logging.getLogger(__name__)
 
 
-class SumsParticipating:
+class SecAggParticipantHandler:
     """Its methods run on the event loop. Messages are repeated until the round is over."""
 
     def __init__(
-        self, core: NodeCore, shells: Shells, errands: Errands, *, carry_out: CarryOut, opened_one: Callable[[], None]
+        self,
+        core: NodeCore,
+        shells: Services,
+        errands: Executor,
+        *,
+        carry_out: CarryOut,
+        opened_one: Callable[[], None],
     ) -> None:
         """``opened_one``: called when a sum was opened, so that the leader need not wait for its next tick."""
         self._opened_one = opened_one
@@ -48,25 +63,25 @@ class SumsParticipating:
         self._work = shells.sums
         self._errands = errands
         self._carry_out = carry_out
-        self._agreement: Agreement | None = None
-        self._cohort: Roster | None = None
+        self._agreement: MaskAgreement | None = None
+        self._cohort: Cohort | None = None
         self._latest: tuple[Term, int] = 0, 0
-        self._early: dict[NodeName, SumKey] = {}
-        self._ask = Retry(first_s=1.0, most_s=10.0)
+        self._early: dict[NodeName, AdvertiseKeys] = {}
+        self._ask = Backoff(first_s=1.0, most_s=10.0)
         self._is_kept = False
-        self._masked: Masked | None = None
-        self._hand_in = Retry(first_s=3.0, most_s=30.0, transfer=core.transfer)
-        self._unlock = Retry(first_s=1.0, most_s=10.0)
+        self._masked: MaskedUpdate | None = None
+        self._hand_in = Backoff(first_s=3.0, most_s=30.0, transfer=core.transfer)
+        self._unlock = Backoff(first_s=1.0, most_s=10.0)
         self._secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._opening: bytes = b""
         self._without_shares: bytes = b""
         """The others rely on a share holder to verify the seeds. For this sum, this node is one and can't."""
-        self.opened: tuple[LockedSum, Opened | SpoiltSumError] | None = None
+        self.opened: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
         """The newest sum that this node has opened, and what was in it."""
 
     # --- before the sum is committed ---------------------------------------------------------------------------------
 
-    def heard(self, roster: Roster) -> None:
+    def heard(self, roster: Cohort) -> None:
         """The leader names the sites whose updates are to be summed, again and again."""
         if (roster.leader, roster.term) != (self._core.leader, self._core.term):
             return
@@ -86,7 +101,7 @@ class SumsParticipating:
         found = self._core.studies.by_name[roster.study]
         liars = self._core.aggregator.electorate.liars
         threshold = found.study.privacy.threshold(len(roster.voters), liars)
-        self._agreement = Agreement(self._core.node, roster, threshold, self._shells.random)
+        self._agreement = MaskAgreement(self._core.node, roster, threshold, self._shells.random)
         self._masked, self._is_kept = None, False
         for retry in (self._ask, self._hand_in):
             retry.reset()
@@ -96,30 +111,30 @@ class SumsParticipating:
                 self.take(peer, key)
         self.advance()
 
-    def take(self, peer: NodeName, message: SumKey | SumShare | Taken | Locks) -> None:
+    def take(self, peer: NodeName, message: AdvertiseKeys | SeedShare | MaskedUpdateAck | SelfMaskSeeds) -> None:
         """A peer has sent its part. Raises RemoteError if the part is not valid."""
         agreement = self._agreement
-        if isinstance(message, Locks):
+        if isinstance(message, SelfMaskSeeds):
             self._take_locks(peer, message)
         elif agreement is None or message.roster != agreement.id:
-            if isinstance(message, SumKey):  # the leader's roster has reached the peer sooner
+            if isinstance(message, AdvertiseKeys):  # the leader's roster has reached the peer sooner
                 self._early[peer] = message
-        elif isinstance(message, SumKey):
+        elif isinstance(message, AdvertiseKeys):
             if peer not in agreement.roster.holders:
                 raise RemoteError("sum: it holds no shares of this roster")
             if (answer := agreement.answer(peer, message)) is not None:
                 self._shells.mesh.send(peer, answer)
-        elif isinstance(message, SumShare):
+        elif isinstance(message, SeedShare):
             self._take_share(agreement, peer, message)
         elif peer == self._core.leader:
             self._masked = None
             announcement = self._core.participant.announcement
             if announcement is not None:
-                masked = MaskedTaken(agreement.roster.round, announcement.key_id)
+                masked = MaskedUpdateAccepted(agreement.roster.round, announcement.key_id)
                 self._carry_out(self._core.participant.take(masked, self._now()))
         self.advance()
 
-    def _take_share(self, agreement: Agreement, peer: NodeName, share: SumShare) -> None:
+    def _take_share(self, agreement: MaskAgreement, peer: NodeName, share: SeedShare) -> None:
         try:
             agreement.take(peer, share)
         except RemoteError as error:
@@ -150,24 +165,24 @@ class SumsParticipating:
             if self._masked is not None:
                 self._shells.mesh.send(roster.leader, self._masked)
             elif not agreement.lock:
-                self._shells.mesh.send(roster.leader, SumHeld(roster.term, roster.round, agreement.id))
+                self._shells.mesh.send(roster.leader, SharesStored(roster.term, roster.round, agreement.id))
 
-    def _ask_members(self, agreement: Agreement) -> None:
+    def _ask_members(self, agreement: MaskAgreement) -> None:
         for member in agreement.missing:
             self._shells.mesh.send(member, agreement.key)
         if self._ask.tries > STUCK_AFTER and agreement.missing:
             self._tell_stuck(agreement, agreement.missing)
 
-    def _tell_stuck(self, agreement: Agreement, missing: tuple[NodeName, ...]) -> None:
+    def _tell_stuck(self, agreement: MaskAgreement, missing: tuple[NodeName, ...]) -> None:
         roster = agreement.roster
-        self._shells.mesh.send(roster.leader, SumStuck(roster.term, roster.round, agreement.id, missing))
+        self._shells.mesh.send(roster.leader, SharesMissing(roster.term, roster.round, agreement.id, missing))
 
-    def _keep(self, agreement: Agreement) -> None:
+    def _keep(self, agreement: MaskAgreement) -> None:
         """Make durable what opens the sum, before anything leaves this node that could become part of it."""
         self._is_kept = True
         self._hand_in.put_off(Monotonic(float("inf")))
         roster = agreement.roster
-        held = RosterPart(
+        held = CohortSecrets(
             agreement.id, roster.round, agreement.lock, tuple(agreement.held[member] for member in roster.members)
         )
 
@@ -185,13 +200,13 @@ class SumsParticipating:
 
         self._errands.aside(functools.partial(self._shells.locks.keep, held), kept)
 
-    def _is_masked(self, agreement: Agreement, numbers: memoryview | Absent) -> None:
+    def _is_masked(self, agreement: MaskAgreement, numbers: memoryview | Absent) -> None:
         kept = self._core.participant.kept
         if isinstance(numbers, Absent):
             if kept is not None:
                 self._carry_out(self._core.participant.update_lost(kept.update_id, numbers.reason, self._now()))
         elif agreement is self._agreement:
-            self._masked = Masked(agreement.id, numbers)
+            self._masked = MaskedUpdate(agreement.id, numbers)
             self._go_on()
 
     def _go_on(self) -> None:
@@ -200,7 +215,7 @@ class SumsParticipating:
 
     # --- once it is committed ----------------------------------------------------------------------------------------
 
-    def _help_to_open(self, locked: LockedSum, now: Monotonic) -> None:
+    def _help_to_open(self, locked: MaskedSum, now: Monotonic) -> None:
         """Send this node's part to the leader. Once the sum is open here, a new leader may still need all parts."""
         announcement = self._core.participant.announcement
         if announcement is None or not self._unlock.takes((locked.roster, announcement.key_id), now):
@@ -210,19 +225,19 @@ class SumsParticipating:
         if len(self._secrets) > SECRETS_HELD:
             self._secrets.popitem(last=False)
 
-        def seal() -> Sealed:
+        def seal() -> EnvelopeMessage:
             held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
             # A node without shares still needs the seeds, because it signs only a model that it has computed.
-            held = held or RosterPart(locked.roster, locked.round, b"", ())
+            held = held or CohortSecrets(locked.roster, locked.round, b"", ())
             return self._work.seal_unlock(held, secret, announcement)
 
-        def sealed(envelope: Sealed) -> None:
+        def sealed(envelope: EnvelopeMessage) -> None:
             if self._core.leader is not None:
                 self._shells.mesh.send(self._core.leader, envelope)
 
         self._errands.aside(seal, sealed)
 
-    def _take_locks(self, peer: NodeName, message: Locks) -> None:
+    def _take_locks(self, peer: NodeName, message: SelfMaskSeeds) -> None:
         """The leader has all locks of a committed sum."""
         locked = self._core.studies.locked
         if peer != self._core.leader or locked is None or message.roster != locked.roster:
@@ -235,7 +250,7 @@ class SumsParticipating:
             raise RemoteError("sum: there are other locks than members")
         self.open(locked, [content[at : at + SECRET_BYTES] for at in range(0, len(content), SECRET_BYTES)])
 
-    def open(self, locked: LockedSum, locks: Sequence[bytes]) -> None:
+    def open(self, locked: MaskedSum, locks: Sequence[bytes]) -> None:
         """Open a committed sum with its locks, and calculate what follows from it."""
         agenda = self._agenda(locked.study)
         if self._opening == locked.roster or self._has_opened(locked) or agenda is None:
@@ -244,7 +259,7 @@ class SumsParticipating:
             return  # they are asked for, or this node will ask for the model
         self._opening = locked.roster
 
-        def check_and_open() -> Opened:
+        def check_and_open() -> UnmaskedSum:
             held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
             if held is None and self._core.node in locked.holders:
                 self._without_shares = locked.roster
@@ -253,7 +268,7 @@ class SumsParticipating:
                     raise RemoteError("sum: a lock is another one than its member dealt shares of")
             return self._work.open(locked, list(locks), agenda)
 
-        def done(opened: Opened) -> None:
+        def done(opened: UnmaskedSum) -> None:
             self._opening = b""
             self.opened = locked, opened
             self._carry_out(self._core.participant.calculated(opened.digest, self._now()))
@@ -262,7 +277,7 @@ class SumsParticipating:
 
         def failed(error: Exception) -> None:
             self._opening = b""
-            if isinstance(error, SpoiltSumError):
+            if isinstance(error, InvalidSumError):
                 self.opened = locked, error
                 log.error("round %d: the sum of its updates is spoilt: %s", locked.round, error)
                 self._opened_one()
@@ -274,7 +289,7 @@ class SumsParticipating:
         self._errands.aside(check_and_open, done, failed)
 
     @property
-    def verified_cohort(self) -> Roster | None:
+    def verified_cohort(self) -> Cohort | None:
         """As ``Observations.cohort``."""
         cohort, agreement = self._cohort, self._agreement
         if cohort is None or self._core.node not in cohort.holders:
@@ -287,14 +302,14 @@ class SumsParticipating:
         if self.opened is None or self.opened[0].roster == self._without_shares:
             return None
         locked, result = self.opened
-        if isinstance(result, SpoiltSumError):
+        if isinstance(result, InvalidSumError):
             return Unmasked(locked.roster, None)
         return Unmasked(locked.roster, result.digest, result.samples, result.judged)
 
-    def _has_opened(self, locked: LockedSum) -> bool:
+    def _has_opened(self, locked: MaskedSum) -> bool:
         return self.opened is not None and self.opened[0].roster == locked.roster
 
-    def _agenda(self, study: str) -> Agenda | None:
+    def _agenda(self, study: str) -> RoundPlan | None:
         found = self._core.studies.by_name.get(study)
         return None if found is None else self._core.studies.agenda(found)
 

@@ -17,7 +17,7 @@ hardly change the share, and many rows do."""
 _STEPS = 50
 
 
-class OwnPart(Struct, frozen=True, forbid_unknown_fields=True):
+class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
     """How to combine both models' logits into one answer.
 
     Attributes:
@@ -40,14 +40,14 @@ class OwnPart(Struct, frozen=True, forbid_unknown_fields=True):
         return torch.logaddexp(share[0] + alone.log_softmax(1), share[1] + moved.log_softmax(1))
 
 
-def fitted(alone: Tensor, common: Tensor, targets: Tensor, offset: Tensor) -> OwnPart:
-    """Return the ``OwnPart`` with the least loss, from both models' logits on held-out rows."""
+def fitted(alone: Tensor, common: Tensor, targets: Tensor, offset: Tensor) -> EnsembleWeights:
+    """Return the ``EnsembleWeights`` with the least loss, from both models' logits on held-out rows."""
     shares = torch.linspace(0, 1, _SHARES)
     each = [functional.cross_entropy(outputs, targets, reduction="none") for outputs in (alone, common + offset)]
     own, shared = (-loss[:, None] for loss in each)
     losses = -torch.logaddexp(own + shares.log(), shared + (1 - shares).log()).sum(0)
     best = int((losses + _PULL * (shares - _USUAL) ** 2).argmin())
-    return OwnPart(round(float(shares[best]), 2), offset.tolist())
+    return EnsembleWeights(round(float(shares[best]), 2), offset.tolist())
 
 
 def misleads(outputs: Tensor, targets: Tensor) -> bool:

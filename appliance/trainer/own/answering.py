@@ -7,15 +7,15 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from appliance.trainer.own.answer import OwnPart
-from appliance.trainer.own.folder import ModelKind, OwnFolder
+from appliance.trainer.own.answer import EnsembleWeights
+from appliance.trainer.own.folder import LocalModelStore, ModelKind
 from appliance.trainer.tables.forest import trees_in
 from appliance.words.errors import OperatorError
 from appliance.words.ids import Digest, StudyName
 
 
 @dataclass(frozen=True, slots=True)
-class OwnAnswer:
+class PersonalizedModel:
     """A site's own model, and how it is combined with a common model.
 
     Attributes:
@@ -24,15 +24,15 @@ class OwnAnswer:
 
     model: bytes
     kind: ModelKind
-    part: OwnPart
+    part: EnsembleWeights
 
 
-def kept_for(folder: Path, study: StudyName, common: Digest) -> OwnAnswer:
+def kept_for(folder: Path, study: StudyName, common: Digest) -> PersonalizedModel:
     """Return this site's own model for a common model of a study; ``folder``: the trainer's.
 
     Raises OperatorError with the reason if it has none.
     """
-    files = OwnFolder(folder)
+    files = LocalModelStore(folder)
     own = files.get(study)
     if own is None:
         raise OperatorError("this site has trained no model of its own")
@@ -41,7 +41,7 @@ def kept_for(folder: Path, study: StudyName, common: Digest) -> OwnAnswer:
     part, content = own.parts.get(common), files.model(own)
     if part is None or content is None:
         raise OperatorError("this site has not compared this version with a model of its own")
-    return OwnAnswer(content, own.kind, part)
+    return PersonalizedModel(content, own.kind, part)
 
 
 def network_of(
@@ -51,10 +51,10 @@ def network_of(
     return trees_in(content).to(device) if kind == "trees" else load(content)
 
 
-class Answers(nn.Module):
+class EnsembleModule(nn.Module):
     """Both networks as one: returns the logarithms of the answer's probabilities."""
 
-    def __init__(self, common: nn.Module, own: nn.Module, part: OwnPart) -> None:
+    def __init__(self, common: nn.Module, own: nn.Module, part: EnsembleWeights) -> None:
         super().__init__()
         self.common = common
         self.own = own

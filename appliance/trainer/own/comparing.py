@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from appliance.trainer.fitting import denormals_flushed
-from appliance.trainer.own.answer import OwnPart, fitted, misleads, offset_of
+from appliance.trainer.own.answer import EnsembleWeights, fitted, misleads, offset_of
 from appliance.trainer.rows import Rows, split
 from appliance.trainer.trainer import Trainer
 from appliance.words.ids import digest_of
@@ -28,7 +28,7 @@ class Interrupted(Exception):  # noqa: N818 - not an error: a round needs the ne
     """The comparison was stopped without a result, and can be repeated later."""
 
 
-def compare(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple[OwnPart | None, Gain]:
+def compare(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple[EnsembleWeights | None, Gain]:
     """Return how a site answers with a common model and its own model, and how much it gains from the common one.
 
     In a task without classes, the two can't be combined. Raises Interrupted if ``stop`` is set meanwhile.
@@ -40,14 +40,14 @@ def compare(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple
     return None, Gain(digest_of(common), together, alone, None, *_mean(single - shared))
 
 
-def _by_answers(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple[OwnPart, Gain]:
+def _by_answers(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple[EnsembleWeights, Gain]:
     task, network = trainer.task, trainer.network.load(common)
     seen, known = _outputs(trainer, network, task.training, stop)
     shared, targets = _outputs(trainer, network, task.held_out, stop)
     alone, _ = _outputs(trainer, own(), task.held_out, stop)
     every, classes = torch.cat([seen, shared]), torch.cat([known, targets])
     offset = offset_of(every, classes)
-    alone_only = OwnPart(1.0, offset.tolist()) if misleads(every + offset, classes) else None
+    alone_only = EnsembleWeights(1.0, offset.tolist()) if misleads(every + offset, classes) else None
     answers = torch.empty_like(shared)
     for half, other in ((slice(0, None, 2), slice(1, None, 2)), (slice(1, None, 2), slice(0, None, 2))):
         # Each half is judged with the part that was fitted on the other half: no row judges its own choice.

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from appliance.storage.files import open_folder, read_if_there, remove_durably, set_aside, state_error, write_atomically
-from appliance.trainer.own.answer import OwnPart
+from appliance.trainer.own.answer import EnsembleWeights
 from appliance.words.ids import Digest, StudyName, digest_of
 from appliance.words.studies import Study
 
@@ -22,7 +22,7 @@ FOLDER = "own"
 ModelKind = Literal["network", "trees"]
 
 
-class OwnRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A site's own model in a study.
 
     Attributes:
@@ -40,33 +40,33 @@ class OwnRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     model: Digest | None = None
     kind: ModelKind = "network"
     why: str = ""
-    parts: dict[Digest, OwnPart] = {}
+    parts: dict[Digest, EnsembleWeights] = {}
     waiting: tuple[Digest, ...] = ()
 
 
-class OwnFolder:
+class LocalModelStore:
     """The files of all studies. Raises StateError."""
 
     def __init__(self, trainers: Path) -> None:
         """``trainers``: the trainer's folder. Nothing is written before there is something to keep."""
         self._folder = trainers / FOLDER
 
-    def get(self, study: StudyName) -> OwnRecord | None:
+    def get(self, study: StudyName) -> LocalModelRecord | None:
         """Return the facts about a study's own model. An unreadable file is set aside."""
         path = self._path(study, "json")
         content = read_if_there(path)
         try:
-            return None if content is None else msgspec.json.decode(content, type=OwnRecord)
+            return None if content is None else msgspec.json.decode(content, type=LocalModelRecord)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             set_aside(path)
             return None
 
-    def put(self, own: OwnRecord) -> None:
+    def put(self, own: LocalModelRecord) -> None:
         """Make it durable."""
         open_folder(self._folder)
         write_atomically(self._path(own.study.name, "json"), msgspec.json.encode(own))
 
-    def model(self, own: OwnRecord) -> bytes | None:
+    def model(self, own: LocalModelRecord) -> bytes | None:
         """Return the own model; None if its file is missing or damaged."""
         content = read_if_there(self._path(own.study.name, "safetensors"))
         return None if content is None or digest_of(content) != own.model else content
@@ -77,7 +77,7 @@ class OwnFolder:
         write_atomically(self._path(study, "safetensors"), content)
         return digest_of(content)
 
-    def studies(self) -> Mapping[StudyName, OwnRecord]:
+    def studies(self) -> Mapping[StudyName, LocalModelRecord]:
         """Return the facts about all studies' own models."""
         names = [path.name.removesuffix(".json") for path in sorted(self._folder.glob("*.json"))]
         return {name: own for name in names if (own := self.get(name)) is not None}

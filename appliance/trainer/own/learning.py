@@ -12,7 +12,7 @@ from appliance.storage.checked import Absent
 from appliance.storage.files import read_if_there, remove_durably, write_atomically
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.checkpoints import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
-from appliance.trainer.fitting import Fitting
+from appliance.trainer.fitting import TrainingLoop
 from appliance.trainer.trainer import Trainer
 from appliance.words.clock import Clock
 from appliance.words.ids import Digest
@@ -23,7 +23,7 @@ _IN_MEMORY = 64 * 2**20
 """The most bytes of a training's state that stay in memory while a round needs the network."""
 
 
-class LearningAlone:
+class LocalTraining:
     """Trains a site's own model, and goes on where it was interrupted, also after a restart.
 
     Its folder has the checkpoint, and the model that is best so far on this site's held-out rows.
@@ -98,7 +98,7 @@ class LearningAlone:
         if state is None:
             network.load(self.best)
         network.module.train()
-        fitting = Fitting(trainer.task, network, replace(trainer.settings, epochs=self._most, proximal=0.0), 0)
+        fitting = TrainingLoop(trainer.task, network, replace(trainer.settings, epochs=self._most, proximal=0.0), 0)
         for epoch, share in fitting.run(state):
             if share == 1.0 and self._has_settled(epoch, stop):
                 return True

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.site.assignment import SpareTime
+from appliance.site.assignment import IdlePolicy
 from appliance.site.client import Site
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.own.comparing import Interrupted
-from appliance.trainer.own.folder import OwnFolder, OwnRecord
-from appliance.trainer.own.model import OwnModel
+from appliance.trainer.own.folder import LocalModelRecord, LocalModelStore
+from appliance.trainer.own.model import LocalModel
 from appliance.words.clock import system_clock
 from appliance.words.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.words.ids import Digest, StudyName, digest_of
@@ -39,7 +39,7 @@ DELETED_AFTER_S = 60.0
 log = logging.getLogger(__name__)
 
 
-class Meanwhile:
+class BackgroundTrainer:
     """A thread that trains for this site alone, in processor time that nobody else needs."""
 
     def __init__(
@@ -58,18 +58,18 @@ class Meanwhile:
             leave: ends this process, because each process reads the data of one study only.
         """
         self._study: Study | None = None
-        self._own: OwnModel | None = None
+        self._own: LocalModel | None = None
         self._approvals = approvals
         self._read = read
         self._socket = socket
-        self._folder = OwnFolder(folder)
+        self._folder = LocalModelStore(folder)
         self._leave = leave
         self._thread = ThreadPoolExecutor(1, "own")
         self._needed = threading.Event()
         self._under_way: Future[None] | None = None
         self._missing: dict[StudyName, float] = {}
 
-    def has_read(self, study: Study, own: OwnModel | None) -> None:
+    def has_read(self, study: Study, own: LocalModel | None) -> None:
         """Note that this process has read the data of this study. It will read no other study's."""
         self._study, self._own = study, own
 
@@ -109,7 +109,7 @@ class Meanwhile:
 
     def _look(self, site: Site, needed: threading.Event) -> bool:
         """Do the work that is due; return whether the node could tell which studies there are."""
-        spare = msgspec.convert(site.spare_time(), SpareTime)
+        spare = msgspec.convert(site.spare_time(), IdlePolicy)
         if spare.studies is None:
             return False
         self._forget_others(spare.studies)
@@ -138,11 +138,11 @@ class Meanwhile:
 
     def _may_go_on(self, site: Site, study: Study) -> bool:
         try:
-            return self._is_approved(study) and msgspec.convert(site.spare_time(), SpareTime).may_train
+            return self._is_approved(study) and msgspec.convert(site.spare_time(), IdlePolicy).may_train
         except OperatorError:
             return False
 
-    def _left_over(self, studies: Mapping[StudyName, Digest]) -> OwnRecord | None:
+    def _left_over(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
         """Return another study whose rounds ended before this site had compared its models."""
         for name, own in self._folder.studies().items():
             is_other = studies.get(name) == own.study.digest and own.study != self._study
@@ -150,7 +150,7 @@ class Meanwhile:
                 return own
         return None
 
-    def _take_up(self, left: OwnRecord) -> None:
+    def _take_up(self, left: LocalModelRecord) -> None:
         try:
             self._read(left.study)
         except OperatorError as error:

@@ -14,8 +14,8 @@ from appliance.aggregation.sums import known_in
 from appliance.trainer.judging import LEAST_CASES
 from appliance.trainer.own.answering import network_of
 from appliance.trainer.own.comparing import Interrupted, compare
-from appliance.trainer.own.folder import FOLDER, ModelKind, OwnFolder, OwnRecord
-from appliance.trainer.own.learning import LearningAlone
+from appliance.trainer.own.folder import FOLDER, LocalModelRecord, LocalModelStore, ModelKind
+from appliance.trainer.own.learning import LocalTraining
 from appliance.trainer.rows import Samples
 from appliance.trainer.trainer import Trainer
 from appliance.words.clock import Clock
@@ -37,19 +37,19 @@ _Tell = Callable[[Gain], None]
 log = logging.getLogger(__name__)
 
 
-class OwnModel:
+class LocalModel:
     """The own model of one study at one site. Only the thread that has the trainer's network may use it."""
 
     def __init__(self, trainer: Trainer, study: Study, folder: Path, *, save_s: float, clock: Clock) -> None:
         """``folder``: the trainer's own; ``save_s``: as ``Machine.checkpoint_s``."""
         self._trainer = trainer
         self._study = study
-        self._folder = OwnFolder(folder)
+        self._folder = LocalModelStore(folder)
         self._learning_in = folder / FOLDER / "learning"
         self._save_s = save_s or float("inf")
         self._clock = clock
-        self._learning: LearningAlone | None = None
-        self._known: OwnRecord | None = None
+        self._learning: LocalTraining | None = None
+        self._known: LocalModelRecord | None = None
 
     def saw(self, common: Digest) -> None:
         """Note that a round started from this common model, which is now to be compared."""
@@ -75,7 +75,7 @@ class OwnModel:
         except StateError as error:
             log.warning("study %s: this site's own model can't be kept: %s", name, error)
 
-    def _work(self, own: OwnRecord, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
+    def _work(self, own: LocalModelRecord, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
         while not stop.is_set():
             try:
                 if own.waiting and (own.model or own.why):
@@ -94,27 +94,27 @@ class OwnModel:
                 else:
                     own = self._without(own, f"training alone failed: {error or type(error).__name__}"[:500])
 
-    def _is_learned(self, own: OwnRecord) -> bool:
+    def _is_learned(self, own: LocalModelRecord) -> bool:
         return own.rows == self._trainer.learned_from
 
-    def _present(self) -> OwnRecord:
+    def _present(self) -> LocalModelRecord:
         """Return what is kept for exactly this study."""
         if self._known is None:
             found = self._folder.get(self._study.name)
-            self._known = found if found is not None and found.study == self._study else OwnRecord(self._study)
+            self._known = found if found is not None and found.study == self._study else LocalModelRecord(self._study)
         return self._known
 
-    def _keep(self, own: OwnRecord) -> OwnRecord:
+    def _keep(self, own: LocalModelRecord) -> LocalModelRecord:
         self._folder.put(own)
         self._known = own
         return own
 
-    def _without(self, own: OwnRecord, why: str) -> OwnRecord:
+    def _without(self, own: LocalModelRecord, why: str) -> LocalModelRecord:
         """Have this site answer with the common model alone, until its rows change."""
         known = *own.parts, *own.waiting
-        return self._keep(OwnRecord(own.study, self._trainer.learned_from, why=why, waiting=known[-1:]))
+        return self._keep(LocalModelRecord(own.study, self._trainer.learned_from, why=why, waiting=known[-1:]))
 
-    def _learned(self, own: OwnRecord, fetch: _Fetch, stop: Event) -> OwnRecord:
+    def _learned(self, own: LocalModelRecord, fetch: _Fetch, stop: Event) -> LocalModelRecord:
         """Train alone. A model of the site's earlier rows stays in use until this is done."""
         if why := _lack(self._trainer):
             return self._without(own, why)
@@ -122,7 +122,7 @@ class OwnModel:
         kind, content = self._grown(stop) or ("network", self._trained(known, fetch, stop))
         model = self._folder.put_model(self._study.name, content)
         log.info("study %s: this site has a model of its own", self._study.name)
-        return self._keep(OwnRecord(self._study, self._trainer.learned_from, model, kind, waiting=known))
+        return self._keep(LocalModelRecord(self._study, self._trainer.learned_from, model, kind, waiting=known))
 
     def _grown(self, stop: Event) -> tuple[ModelKind, bytes] | None:
         """Return boosted trees, which learn tables better than a network does; None if this site can't grow them."""
@@ -144,7 +144,7 @@ class OwnModel:
             most = (self._study.rounds.last or MOST_ROUNDS) * self._study.training.epochs
             # Amounts are scaled by the label's spread over all sites: losses can only be compared on the same scale.
             common = None if self._trainer.task.classes or not known else fetch(known[-1])
-            self._learning = LearningAlone(
+            self._learning = LocalTraining(
                 self._trainer,
                 self._study.digest,
                 self._learning_in,
@@ -160,7 +160,7 @@ class OwnModel:
         self._learning = None
         return best
 
-    def _compared(self, own: OwnRecord, fetch: _Fetch, stop: Event, tell: _Tell) -> OwnRecord:
+    def _compared(self, own: LocalModelRecord, fetch: _Fetch, stop: Event, tell: _Tell) -> LocalModelRecord:
         """Compare the newest of the common models that wait for it."""
         *others, digest = own.waiting
         own, common = replace(own, waiting=tuple(others)), fetch(digest)
@@ -171,7 +171,7 @@ class OwnModel:
             return self._keep(own)
         content = self._folder.model(own)
         if content is None:  # damaged
-            return self._keep(OwnRecord(own.study, waiting=(*own.parts, *others, digest)))
+            return self._keep(LocalModelRecord(own.study, waiting=(*own.parts, *others, digest)))
         load = functools.partial(network_of, own.kind, content, self._trainer.network.load, self._trainer.device)
         part, gain = compare(self._trainer, common, load, stop)
         tell(gain)

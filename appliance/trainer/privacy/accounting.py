@@ -19,7 +19,7 @@ _EXACT = 0.002
 """The tolerance in the search for a step's noise."""
 
 
-class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     """How a study spends its privacy budget at a site.
 
     Attributes:
@@ -54,7 +54,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         return self.whole / math.sqrt(share)
 
 
-class Spent(Struct, frozen=True, forbid_unknown_fields=True):
+class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
     """What one study has spent at a site.
 
     Attributes:
@@ -62,42 +62,42 @@ class Spent(Struct, frozen=True, forbid_unknown_fields=True):
         shares: the share of the budget that all other answers have cost.
     """
 
-    plan: Plan
+    plan: PrivacyPlan
     rounds: int = 0
     shares: float = SIZES
 
-    def with_more(self, rounds: int = 0, share: float = 0.0) -> "Spent | None":
+    def with_more(self, rounds: int = 0, share: float = 0.0) -> "PrivacySpent | None":
         """Return the sum after these further costs; None if it exceeds the study's own budget."""
         rounds, shares = self.rounds + rounds, self.shares + share
         most = _TOLD if self.plan.rounds else 1  # without training, all of the budget is for answers
         is_planned = rounds <= self.plan.rounds and shares <= most * (1 + 1e-9)
-        return Spent(self.plan, rounds, shares) if is_planned else None
+        return PrivacySpent(self.plan, rounds, shares) if is_planned else None
 
-    def since(self, earlier: "Spent") -> "Spent":
+    def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
         """Return what was spent since ``earlier``."""
-        return Spent(self.plan, self.rounds - earlier.rounds, self.shares - earlier.shares)
+        return PrivacySpent(self.plan, self.rounds - earlier.rounds, self.shares - earlier.shares)
 
 
 def whole_noise(study: Study) -> float:
-    """Return ``Plan.whole`` of a study with a budget."""
+    """Return ``PrivacyPlan.whole`` of a study with a budget."""
     import dp_accounting  # noqa: PLC0415 - loads SciPy, a second that most trainers don't need
 
     return float(dp_accounting.get_sigma_gaussian(study.privacy.epsilon, study.privacy.delta))
 
 
-def plan_of(study: Study, whole: float, rows: int, cases: int) -> Plan:
-    """Return the plan with which a study's budget lasts to its last round; ``rows`` and ``cases``: as in ``Plan``."""
+def plan_of(study: Study, whole: float, rows: int, cases: int) -> PrivacyPlan:
+    """Return the plan with which a study's budget lasts to its last round; ``rows`` and ``cases``: as in ``PrivacyPlan``."""
     from scipy.optimize import brentq  # noqa: PLC0415 - as above
 
     training, epsilon = study.training, study.privacy.epsilon or 0.0
     rounds, steps = study.rounds.last or 0, training.epochs * max(1, round(rows / training.batch_size))
     rate = min(1.0, training.batch_size / rows)
 
-    def plan(noise: float) -> Plan:
-        return Plan(study.privacy.delta, whole, rows, cases, rounds, steps, rate, noise)
+    def plan(noise: float) -> PrivacyPlan:
+        return PrivacyPlan(study.privacy.delta, whole, rows, cases, rounds, steps, rate, noise)
 
     def missing(noise: float) -> float:
-        return epsilon_of((Spent(plan(noise), rounds, _TOLD),)) - epsilon
+        return epsilon_of((PrivacySpent(plan(noise), rounds, _TOLD),)) - epsilon
 
     low = high = _LEAST_NOISE
     while missing(high) > 0:
@@ -106,7 +106,7 @@ def plan_of(study: Study, whole: float, rows: int, cases: int) -> Plan:
 
 
 @functools.lru_cache(maxsize=64)
-def epsilon_of(all_spent: tuple[Spent, ...], earlier: tuple[Spent, ...] = ()) -> float:
+def epsilon_of(all_spent: tuple[PrivacySpent, ...], earlier: tuple[PrivacySpent, ...] = ()) -> float:
     """Return the total epsilon of these studies, at the smallest of their deltas.
 
     It holds for one row more or less.
@@ -125,7 +125,7 @@ def epsilon_of(all_spent: tuple[Spent, ...], earlier: tuple[Spent, ...] = ()) ->
     )
 
 
-def _composed(all_spent: tuple[Spent, ...], relation: Any, delta: float) -> float:
+def _composed(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) -> float:
     from dp_accounting import pld  # noqa: PLC0415 - as above
 
     if not all_spent:
@@ -138,7 +138,7 @@ def _composed(all_spent: tuple[Spent, ...], relation: Any, delta: float) -> floa
     return float(accountant.get_epsilon(delta))
 
 
-def _events(all_spent: Iterable[Spent]) -> list[Any]:
+def _events(all_spent: Iterable[PrivacySpent]) -> list[Any]:
     import dp_accounting  # noqa: PLC0415 - as above
 
     events: list[Any] = []

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from appliance.trainer.adam import Gradients
-from appliance.trainer.fitting import Fitting, seed_all, seed_of
+from appliance.trainer.fitting import TrainingLoop, seed_all, seed_of
 from appliance.trainer.network import Network
-from appliance.trainer.privacy.gradients import Shortened
+from appliance.trainer.privacy.gradients import PerSampleClipper
 from appliance.trainer.privacy.ledger import Account
 from appliance.trainer.rows import Batch
 from appliance.trainer.task import Task
@@ -19,14 +19,14 @@ _ROUNDING = 0.005
 """By how much rounding can change the length of the sum of all rows."""
 
 
-class PrivateFitting(Fitting):
+class DpSgdLoop(TrainingLoop):
     """Trains with a plan's noise. It is not reproducible: after a break, all further steps have fresh noise."""
 
     def __init__(self, task: Task, network: Network, settings: Training, round_: int, account: Account) -> None:
         super().__init__(task, network, settings, round_)
         self._plan, self._chance = account.plan, account.chance
         self.batches = self._plan.steps // settings.epochs
-        self._shortened = Shortened(task, network)
+        self._shortened = PerSampleClipper(task, network)
         self._unit = _ROUNDING / math.sqrt(sum(parameter.numel() for parameter in network.parameters))
 
     def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:

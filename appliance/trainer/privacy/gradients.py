@@ -14,7 +14,7 @@ _COMPARED = 4
 """Rows with which the quick way is tried."""
 
 
-class Shortened:
+class PerSampleClipper:
     """Shortens the gradient of each row on its own.
 
     For any network, this works row by row, which takes some ten times as long as a plain batch. If all trained

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.storage.files import open_folder, read_if_there, write_atomically
-from appliance.trainer.privacy.accounting import SIZES, Plan, Spent, epsilon_of, plan_of, whole_noise
+from appliance.trainer.privacy.accounting import SIZES, PrivacyPlan, PrivacySpent, epsilon_of, plan_of, whole_noise
 from appliance.trainer.privacy.randomness import SecureRandom
 from appliance.words.errors import PrivacyError, StateError
 from appliance.words.ids import DataName, Digest, StudyName
@@ -36,7 +36,7 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     study: StudyName
-    spent: Spent
+    spent: PrivacySpent
     handed_in: Digest | None = None
     answers: dict[str, bytes] = {}
 
@@ -45,20 +45,20 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
         _ = self.exact
 
     @classmethod
-    def new(cls, study: StudyName, plan: Plan) -> Self:
+    def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
         """Return the entry of a study that begins."""
-        spent = Spent(plan)
+        spent = PrivacySpent(plan)
         return cls(study, spent, answers={_DEALT_ONCE: _encoded(spent)})
 
     @property
-    def exact(self) -> Spent:
+    def exact(self) -> PrivacySpent:
         """The part of ``spent`` that counts exactly.
 
         The rest is from version 0.1, which chose a table's held-out rows anew whenever a row came or went.
         """
         known = self.answers.get(_DEALT_ONCE)
         rounds, shares = (0, 0.0) if known is None else msgspec.json.decode(known, type=tuple[int, float])
-        return Spent(self.spent.plan, rounds, shares)
+        return PrivacySpent(self.spent.plan, rounds, shares)
 
     def with_more(self, rounds: int = 0, share: float = 0.0) -> Self | None:
         """Return the entry after these further costs; None if they exceed the study's own budget."""
@@ -69,7 +69,7 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
         return replace(self, spent=spent, answers={**self.answers, _DEALT_ONCE: _encoded(exact)})
 
 
-def _encoded(exact: Spent) -> bytes:
+def _encoded(exact: PrivacySpent) -> bytes:
     return msgspec.json.encode((exact.rounds, exact.shares))
 
 
@@ -122,7 +122,7 @@ def _epsilon_of(*entries: LedgerEntry) -> float:
     return epsilon_of(tuple(filter(_is_some, exact)), tuple(filter(_is_some, earlier)))
 
 
-def _is_some(spent: Spent) -> bool:
+def _is_some(spent: PrivacySpent) -> bool:
     return spent.rounds > 0 or spent.shares > _NOTHING
 
 
@@ -159,7 +159,7 @@ class Account:
                 raise PrivacyError(refusal)
             ledger.put(study.digest, entry)
         self._entry = entry
-        self.plan: Plan = entry.spent.plan
+        self.plan: PrivacyPlan = entry.spent.plan
 
     @property
     def epsilon(self) -> float:

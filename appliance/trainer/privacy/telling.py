@@ -13,8 +13,8 @@ from torch import Tensor
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.sums import LEAST_ROWS, ColumnSums
-from appliance.trainer.judging import Judge
-from appliance.trainer.privacy.accounting import COLUMNS, Plan
+from appliance.trainer.judging import Evaluator
+from appliance.trainer.privacy.accounting import COLUMNS, PrivacyPlan
 from appliance.trainer.privacy.randomness import SecureRandom
 from appliance.trainer.task import Task
 
@@ -35,7 +35,7 @@ _FARTHEST = 2.0**57
 """Quantiles are searched between this number and its negative."""
 
 
-class RowsJudge(Judge):
+class PerSampleEvaluator(Evaluator):
     """Counts right answers and losses row by row, so that each row's part has a limit. Counts nothing by class.
 
     Attributes:
@@ -56,15 +56,15 @@ class RowsJudge(Judge):
         return Counts.of(len(rows), right, float(loss))
 
 
-def tells_quality(plan: Plan) -> bool:
+def tells_quality(plan: PrivacyPlan) -> bool:
     """Tell whether this site has enough held-out rows to judge a model despite the noise."""
     return plan.noise_of(_RIGHT * plan.judging) <= _MOST_NOISE * plan.cases
 
 
-def with_noise(counts: Counts, plan: Plan, chance: SecureRandom, *, has_right: bool = True) -> Counts:
-    """Return the counts of a ``RowsJudge`` with noise, at the cost of ``plan.judging``.
+def with_noise(counts: Counts, plan: PrivacyPlan, chance: SecureRandom, *, has_right: bool = True) -> Counts:
+    """Return the counts of a ``PerSampleEvaluator`` with noise, at the cost of ``plan.judging``.
 
-    ``has_right``: as in ``RowsJudge``. If it is false, as for amounts, the noise must not look like an accuracy.
+    ``has_right``: as in ``PerSampleEvaluator``. If it is false, as for amounts, the noise must not look like an accuracy.
     """
     shares = (_RIGHT, 1 - _RIGHT) if has_right else (1.0, 1.0)  # then only the loss is told
     right, loss = chance.normal(2) * [plan.noise_of(share * plan.judging) for share in shares]
@@ -75,7 +75,7 @@ def with_noise(counts: Counts, plan: Plan, chance: SecureRandom, *, has_right: b
 
 
 def described(
-    table: NDArray[np.floating], plan: Plan, chance: SecureRandom, ends: tuple[float, float] | None = None
+    table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, ends: tuple[float, float] | None = None
 ) -> ColumnSums:
     """Return the sums of made-up rows with about the same mean and spread as the columns of a table, [rows, columns].
 
@@ -90,7 +90,7 @@ def described(
 
 
 def _bounded(
-    values: NDArray[np.floating], ends: tuple[float, float], plan: Plan, chance: SecureRandom, share: float
+    values: NDArray[np.floating], ends: tuple[float, float], plan: PrivacyPlan, chance: SecureRandom, share: float
 ) -> ColumnSums:
     """Estimate mean and spread from two noisy sums, of values and of squares. A row changes each by 1 at most."""
     middle, half = sum(ends) / 2, (ends[1] - ends[0]) / 2
@@ -105,7 +105,7 @@ def _bounded(
     return _made_up(told[0], told[1], told[2], plan)
 
 
-def _searched(table: NDArray[np.floating], plan: Plan, chance: SecureRandom, share: float) -> ColumnSums:
+def _searched(table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, share: float) -> ColumnSums:
     """Estimate each column's mean and spread from its 5 % and 95 % quantiles.
 
     In a sum, a single value could have any size. The quantiles are found by noisy counts instead, which a row can
@@ -123,7 +123,7 @@ def _searched(table: NDArray[np.floating], plan: Plan, chance: SecureRandom, sha
 
 
 def _made_up(
-    middle: NDArray[np.float64], spread: NDArray[np.float64], values: NDArray[np.float64], plan: Plan
+    middle: NDArray[np.float64], spread: NDArray[np.float64], values: NDArray[np.float64], plan: PrivacyPlan
 ) -> ColumnSums:
     """Return the sums of made-up columns with this mean, this spread and this number of values."""
     ten = ColumnSums.of(np.stack([middle - spread, middle + spread] * (LEAST_ROWS // 2))).columns

@@ -17,7 +17,7 @@ LOW, HIGH = 0.1, 0.9
 """The shares of rows whose amount is below the lower and the upper end of the range."""
 
 
-class Amounts(nn.Module):
+class RegressionNetwork(nn.Module):
     """Returns five numbers for each row, [rows, 5].
 
     The first three are the expected amount and the ends of its range, as distances from the label's mean in units of

@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from appliance.trainer.tables.naming import Naming
+from appliance.trainer.tables.naming import ColumnMapping
 from appliance.trainer.tables.options import Options, parse
 from appliance.trainer.tables.reading import NumbersError, Table
 from appliance.trainer.tables.values import is_unknown, plain
@@ -67,7 +67,7 @@ class Encoder(nn.Module):
         return torch.cat([scaled, missing[:, : self._numbers].float(), chosen.float()], dim=1)
 
 
-def table_of(path: Path, options: Options, naming: Naming | None) -> Table:
+def table_of(path: Path, options: Options, naming: ColumnMapping | None) -> Table:
     """Read the columns that a study learns from, and its label. Raises OperatorError."""
     if options.classes:
         return Table(path, options.numbers, [options.label, *options.categories], naming)

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.trainer.tables.columns import table_of
-from appliance.trainer.tables.naming import Naming
+from appliance.trainer.tables.naming import ColumnMapping
 from appliance.trainer.tables.options import Options, parse
 from appliance.trainer.tables.reading import Table
 from appliance.trainer.tables.values import is_unknown, plain
@@ -134,7 +134,7 @@ def match_report(task: TaskSettings, data: Data | None) -> list[str]:
         return []
     try:
         options = parse(task.options)
-        return described(table_of(data.path, options, Naming(data)), options)
+        return described(table_of(data.path, options, ColumnMapping(data)), options)
     except OperatorError as error:
         return [str(error)]
 

@@ -8,7 +8,7 @@ from appliance.trainer.tables.values import plain
 from appliance.words.settings import Data
 
 
-class Naming:
+class ColumnMapping:
     """The names in one data set. Without a data set, all names are the study's."""
 
     def __init__(self, data: Data | None = None) -> None:

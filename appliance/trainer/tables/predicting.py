@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from appliance.aggregation.state import network_in, parse_model
-from appliance.trainer.own.answering import Answers, OwnAnswer
+from appliance.trainer.own.answering import EnsembleModule, PersonalizedModel
 from appliance.trainer.own.answering import network_of as network_of_own
 from appliance.trainer.tables.amounts import answers
 from appliance.trainer.tables.columns import rows_of
-from appliance.trainer.tables.naming import Naming
+from appliance.trainer.tables.naming import ColumnMapping
 from appliance.trainer.tables.options import Options, parse
 from appliance.trainer.tables.reading import Table
 from appliance.trainer.tables.task import network_of
@@ -34,7 +34,7 @@ def predict(
     target: Path,
     data: Data | None = None,
     *,
-    own: OwnAnswer | None = None,
+    own: PersonalizedModel | None = None,
 ) -> tuple[int, dict[str, float]]:
     """Write the rows of ``source``, each with the model's answer.
 
@@ -51,12 +51,14 @@ def predict(
     """
     settings = parse(options)
     table = Table(
-        source, settings.numbers, naming=Naming(data) if data is not None and data.source == "table" else None
+        source, settings.numbers, naming=ColumnMapping(data) if data is not None and data.source == "table" else None
     )
     rows = torch.from_numpy(rows_of(table, settings))
     network = _loaded(settings, model)
     if own is not None:
-        network = Answers(network, network_of_own(own.kind, own.model, functools.partial(_loaded, settings)), own.part)
+        network = EnsembleModule(
+            network, network_of_own(own.kind, own.model, functools.partial(_loaded, settings)), own.part
+        )
     with torch.inference_mode():
         outputs = torch.cat([network(some) for some in torch.split(rows, _AT_ONCE)])
     said, figures = (_classes if settings.classes else _amounts)(outputs, settings)

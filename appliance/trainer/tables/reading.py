@@ -12,9 +12,9 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from appliance.trainer.tables.encodings import not_utf8
-from appliance.trainer.tables.naming import Naming
+from appliance.trainer.tables.naming import ColumnMapping
 from appliance.trainer.tables.numbers import NotANumberError, known, numbers_in
-from appliance.trainer.tables.separated import Separated
+from appliance.trainer.tables.separated import CsvFile
 from appliance.trainer.tables.stored import ParquetFile
 from appliance.trainer.tables.values import is_unknown, plain
 from appliance.words.errors import OperatorError
@@ -69,7 +69,7 @@ class Table:
         path: Path,
         numbers: Collection[str] = (),
         texts: Collection[str] | None = None,
-        naming: Naming | None = None,
+        naming: ColumnMapping | None = None,
     ) -> None:
         """
         Args:
@@ -78,7 +78,7 @@ class Table:
             naming: the file's names for the study's columns and values; None: the same names.
         """
         self._path = path
-        self._naming, self._may_be_named = naming or Naming(), naming is not None
+        self._naming, self._may_be_named = naming or ColumnMapping(), naming is not None
         self._rows: NDArray[np.int64] | None = None
         try:
             self._file = _open(path)
@@ -246,14 +246,14 @@ def _no_formulas(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArr
     return pc.replace_substring_regex(column, _FORMULA, r"'\1") if column.type == pa.string() else column
 
 
-def _open(path: Path) -> Separated | ParquetFile:
+def _open(path: Path) -> CsvFile | ParquetFile:
     with path.open("rb") as file:
         start = file.read(4)
     if start == b"PAR1":
         return ParquetFile(path)
     if start.startswith((b"PK", b"\x1f\x8b", b"\xd0\xcf")):
         raise OperatorError(f"{path} is a spreadsheet or packed; save it as CSV UTF-8")
-    return Separated(path)
+    return CsvFile(path)
 
 
 def _told_apart(names: Sequence[str]) -> list[str]:

@@ -27,7 +27,7 @@ _TITLES = 20
 """In how many lines the columns' names are searched."""
 
 
-class Separated:
+class CsvFile:
     """A CSV file.
 
     Attributes:

@@ -18,7 +18,7 @@ from appliance.trainer.shards import partition
 from appliance.trainer.tables import amounts
 from appliance.trainer.tables.columns import Encoder, rows_of, table_of
 from appliance.trainer.tables.matching import cure, described
-from appliance.trainer.tables.naming import Naming
+from appliance.trainer.tables.naming import ColumnMapping
 from appliance.trainer.tables.options import LARGEST, Options, parse
 from appliance.trainer.tables.parts import held_out
 from appliance.trainer.tables.reading import Table
@@ -69,7 +69,7 @@ class TabularTask(Task):
         return functional.cross_entropy(outputs, targets, weights)
 
 
-class AmountsTask(TabularTask):
+class RegressionTask(TabularTask):
     """The same for a label that is an amount."""
 
     metrics = amounts.METRICS
@@ -101,7 +101,7 @@ def network_of(options: Options) -> nn.Module:
         layers += [nn.Linear(inputs, outputs), nn.ReLU()]
     if options.classes:
         return nn.Sequential(encoder, *layers[:-1])
-    return amounts.Amounts(encoder, nn.Sequential(*layers[:-1]))
+    return amounts.RegressionNetwork(encoder, nn.Sequential(*layers[:-1]))
 
 
 def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - the file is read each time
@@ -109,9 +109,9 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
     settings = parse(options)
     if data.path is None:
         raise OperatorError("data: path is missing; the task tabular needs a CSV or Parquet file")
-    features, labels, notes = _read(data.path, settings, Naming(data))
+    features, labels, notes = _read(data.path, settings, ColumnMapping(data))
     if data.held_out is not None:
-        judged_features, judged_labels, more = _read(data.held_out, settings, Naming(data))
+        judged_features, judged_labels, more = _read(data.held_out, settings, ColumnMapping(data))
         notes += [f"{data.held_out}: {note}" for note in more if note.startswith("WARNING")]
         training, judged = np.arange(len(labels)), np.arange(len(judged_labels))
     else:
@@ -125,14 +125,14 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
     # With ``alpha``, simulated sites differ in their classes or in the size of their amounts.
     kinds = labels if settings.classes else np.searchsorted(np.quantile(labels, _TENTHS), labels).astype(np.uint8)
     mine = training[partition(kinds[training], data.shards, data.alpha, data.seed)[data.shard]]
-    task = (TabularTask if settings.classes else AmountsTask)(
+    task = (TabularTask if settings.classes else RegressionTask)(
         settings, _samples(features, labels, mine), _samples(judged_features, judged_labels, judged), data.shard
     )
     task.notes = notes
     return task
 
 
-def _read(path: Path, options: Options, naming: Naming) -> tuple[NDArray[np.float32], Labels, list[str]]:
+def _read(path: Path, options: Options, naming: ColumnMapping) -> tuple[NDArray[np.float32], Labels, list[str]]:
     """Return a file's rows in memory's format, their labels, and how well the file fits the study.
 
     Rows without a label are left out.

@@ -20,21 +20,21 @@ import msgspec
 from appliance.config.config import Config, load
 from appliance.exchange.envelopes.format import KEY_ID_BYTES, SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.mesh import frames
-from appliance.mesh.label import Label, label_of
+from appliance.mesh.label import MessageHeaders, label_of
 from appliance.mesh.pki.identity import LANE, NodeIdentity
 from appliance.words.messages import (
-    Asked,
+    EnvelopeMessage,
+    ForwardedRequest,
     MeshMessage,
-    Opening,
+    ModelStoredAck,
     Participation,
-    Sealed,
-    SealedTerms,
-    Signed,
-    Stored,
+    RoundAnnouncement,
+    SealingParameters,
+    SignedStatement,
     encode,
 )
 from appliance.words.protocol import PROTOCOL
-from appliance.words.requests import Decide
+from appliance.words.requests import SetApproval
 from appliance.words.settings import Member
 
 OUTSIDER = "127.0.0.66"
@@ -57,7 +57,7 @@ class Attacker:
         self._tls, self._lane_tls = self._identity.client_context(), self._identity.client_context()
         self._lane_tls.set_alpn_protocols([LANE])
         digest = "sha256:" + "0" * 64
-        opening = Opening(
+        opening = RoundAnnouncement(
             cluster=config.cluster.name,
             leader=config.node,
             term=0,
@@ -70,11 +70,11 @@ class Attacker:
             expected=3,
             quorum=3,
             deadline_s=60.0,
-            sealed=SealedTerms(bytes(256), deliver=True, encoding="float32"),
+            sealed=SealingParameters(bytes(256), deliver=True, encoding="float32"),
         )
         payload = encode(opening)
-        self._statement = Signed(payload, self._identity.certificate_der, self._identity.sign(payload))
-        self._small = Stored(1, 1, digest), Participation(1, 1)
+        self._statement = SignedStatement(payload, self._identity.certificate_der, self._identity.sign(payload))
+        self._small = ModelStoredAck(1, 1, digest), Participation(1, 1)
 
     async def run(self, *names: str) -> None:
         """Go on until the process is ended."""
@@ -156,14 +156,14 @@ class Attacker:
 
     async def _giant(self) -> None:
         async with self._connection(INSIDER, self._tls) as (reader, writer):
-            writer.write(_head(10**12, Label("Sealed")) + b"\x82" * 1000)
+            writer.write(_head(10**12, MessageHeaders("Sealed")) + b"\x82" * 1000)
             await reader.read()
 
     async def _dribbled(self) -> None:
         """Of the greatest length allowed: as much memory as one message can hold."""
         async with self._connection(INSIDER, self._tls) as (reader, writer):
-            writer.write(_head(self._config.max_message_bytes, Label("Sealed")))
-            for byte in encode(Sealed(memoryview(bytes(100)))):
+            writer.write(_head(self._config.max_message_bytes, MessageHeaders("Sealed")))
+            for byte in encode(EnvelopeMessage(memoryview(bytes(100)))):
                 writer.write(bytes([byte]))
                 await asyncio.sleep(0.1)
             await reader.read()
@@ -173,15 +173,15 @@ class Attacker:
 
     async def _requests(self) -> None:
         """Each of them new: what the leader commits of such, all nodes keep."""
-        change = Decide("none", "sha256:" + "0" * 64, approves=True)
-        await self._send([Asked(secrets.token_bytes(16), change) for _ in range(200)])
+        change = SetApproval("none", "sha256:" + "0" * 64, approves=True)
+        await self._send([ForwardedRequest(secrets.token_bytes(16), change) for _ in range(200)])
 
     async def _statements(self) -> None:
         await self._send([self._statement] * 200)
 
     async def _envelopes(self) -> None:
         header = Header(EnvelopeKind.TO_LEADER, 1, 1, secrets.token_bytes(KEY_ID_BYTES), bytes(SALT_BYTES), bytes(256))
-        await self._send([Sealed(memoryview(format_header(header) + bytes(1_600_000)))] * 20)
+        await self._send([EnvelopeMessage(memoryview(format_header(header) + bytes(1_600_000)))] * 20)
 
     async def _send(self, messages: Sequence[MeshMessage]) -> None:
         """All of them without waiting for an answer."""
@@ -194,7 +194,7 @@ class Attacker:
             await answers
 
 
-def _head(length: int, label: Label) -> bytes:
+def _head(length: int, label: MessageHeaders) -> bytes:
     headers = {"Host": "node", "Content-Length": length, **label.headers}
     lines = ["POST /v1/messages HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     return "\r\n".join([*lines, "", ""]).encode()

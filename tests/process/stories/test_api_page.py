@@ -12,8 +12,8 @@ from aiohttp import web
 
 from appliance.operator.acting import acting
 from appliance.operator.reading import reading
-from appliance.operator.subject import Subject
-from appliance.words.requests import Steer
+from appliance.operator.subject import BackendSlot
+from appliance.words.requests import SetStudyState
 from appliance.words.settings import Rounds
 from tests.process.cluster import NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
@@ -25,8 +25,8 @@ SOCKET = "/var/lib/p2pfl-node/operator.sock"
 
 
 def _routes() -> Iterator[web.RouteDef]:
-    yield from reading(Subject(), Path())
-    yield from acting(Subject())
+    yield from reading(BackendSlot(), Path())
+    yield from acting(BackendSlot())
 
 
 def test_the_page_names_every_path() -> None:
@@ -64,7 +64,7 @@ def test_the_python_works(make_cluster: MakeCluster) -> None:
     cluster.start()
     node = cluster.wait_leader()
     cluster.wait_version(0)
-    node.api.ask(Steer("ann", "pause"))
+    node.api.ask(SetStudyState("ann", "pause"))
     [program] = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.file)}
     ran = subprocess.run(

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.words.studies import Study
 from tests.unit.site.running import Node
 
@@ -108,7 +108,7 @@ def test_the_client_is_installed_and_trains_without_pytorch(address: str, tmp_pa
     run(*PIP, "--python", python, "install", *OFFLINE, f"{address}#subdirectory={CLIENT}", cwd=empty)
     with Node(tmp_path) as node:
         base = node.models.put(safetensors.numpy.save({"weight": np.ones((3, 4), np.float32)}))
-        assignment = node.assign(Order("train", 7, base, Study(name="digits")))
+        assignment = node.assign(WorkOrder("train", 7, base, Study(name="digits")))
         run(python, "-c", TRAINS, cwd=empty, P2PFL_SITE=str(node.socket))
         done = node.finished(assignment)
     assert done is not None

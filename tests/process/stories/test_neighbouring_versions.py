@@ -17,7 +17,7 @@ from appliance import __version__
 from appliance.config.study_file import render_study
 from appliance.words.ids import NodeName, StudyName
 from appliance.words.protocol import PROTOCOL
-from appliance.words.requests import Finalize, Steer
+from appliance.words.requests import Finalize, SetStudyState
 from appliance.words.settings import Rounds
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
@@ -119,7 +119,7 @@ class Story:
         # On a busy machine, one of them may miss a round.
         sites = len(self.cluster.running)
         until(lambda: any(model.updates == sites for model in node.lineage(study)), f"all train {study}", within_s=120)
-        node.api.ask(Steer(study, "stop"))
+        node.api.ask(SetStudyState(study, "stop"))
         return ""
 
     def says_xyz(self) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from appliance.site.assignment import Order, WorkKind
+from appliance.site.assignment import WorkKind, WorkOrder
 from appliance.words.studies import Study
 from tests.unit.site.running import Node
 
@@ -36,9 +36,9 @@ def _block(language: str) -> str:
     return found[1]
 
 
-def _order(node: Node, kind: WorkKind, round_: int) -> Order:
+def _order(node: Node, kind: WorkKind, round_: int) -> WorkOrder:
     base = None if kind == "first" else node.models.put(safetensors.numpy.save(WEIGHTS))
-    return Order(kind, round_, base, Study(name="digits"))
+    return WorkOrder(kind, round_, base, Study(name="digits"))
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import msgspec
 from appliance.raft.chain import BEGINNING
 from appliance.raft.durable import HardState
 from appliance.raft.membership import Membership, membership_of
-from appliance.raft.messages import End, Entry, Index, Mark
+from appliance.raft.messages import End, Entry, Index, LogPoint
 from appliance.raft.ready import Ready
-from appliance.raft.snapshot import KeptLog, Snapshot
+from appliance.raft.snapshot import PersistedLog, Snapshot
 
 
 class Disk:
@@ -19,15 +19,15 @@ class Disk:
         self.bootstrap = bootstrap
         self.state = HardState()
         self.entries: list[Entry] = []
-        self.start: Mark = BEGINNING
+        self.start: LogPoint = BEGINNING
         self.snapshot: Snapshot | None = None
 
     @property
-    def kept(self) -> KeptLog:
+    def kept(self) -> PersistedLog:
         """What a node would start from."""
-        return KeptLog(self.entries, self.start, self.snapshot).reconciled()
+        return PersistedLog(self.entries, self.start, self.snapshot).reconciled()
 
-    def open(self) -> KeptLog:
+    def open(self) -> PersistedLog:
         """Put right what a crash left, durably, and return what a node starts from; as ``ConsensusLog`` does."""
         kept = self.kept
         self.start, self.entries = kept.start, list(kept.entries)

@@ -21,8 +21,8 @@ from appliance.operator.views import LineageEntry
 from appliance.trainer import datasets
 from appliance.trainer.images import AnnTask
 from appliance.trainer.network import Network
-from appliance.trainer.own.answer import OwnPart
-from appliance.trainer.own.folder import OwnFolder, OwnRecord
+from appliance.trainer.own.answer import EnsembleWeights
+from appliance.trainer.own.folder import LocalModelRecord, LocalModelStore
 from appliance.trainer.tables import columns
 from appliance.trainer.tables import task as tabular
 from appliance.trainer.trainer import Trainer
@@ -213,21 +213,23 @@ async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: Fak
 
 
 @pytest.fixture
-def own(folder: Path, loans: FakeNode) -> OwnRecord:
+def own(folder: Path, loans: FakeNode) -> LocalModelRecord:
     """What this site has of its own: a model which says the contrary, and counts for nine tenths."""
     study = loans.details[0].study
     network = tabular.network_of(columns.parse(study.task.options))
     network.load_state_dict(
         {"0.pooled": torch.zeros(4, 2), "1.weight": torch.tensor([[9.0, 0, 0], [0.0] * 3]), "1.bias": torch.zeros(2)}
     )
-    files = OwnFolder(folder / "state" / "trainer")
+    files = LocalModelStore(folder / "state" / "trainer")
     model = files.put_model("digits", safetensors.torch.save(dict(network.state_dict())))
-    own = OwnRecord(study, model=model, parts={loans.entries[1].digest: OwnPart(0.9, [0.0, 0.0])})
+    own = LocalModelRecord(study, model=model, parts={loans.entries[1].digest: EnsembleWeights(0.9, [0.0, 0.0])})
     files.put(own)
     return own
 
 
-async def test_a_site_answers_with_its_own_part(folder: Path, loans: FakeNode, own: OwnRecord, tmp_path: Path) -> None:
+async def test_a_site_answers_with_its_own_part(
+    folder: Path, loans: FakeNode, own: LocalModelRecord, tmp_path: Path
+) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("income\n-1.5\n3\n")
     found = {}
@@ -242,7 +244,7 @@ async def test_a_site_answers_with_its_own_part(folder: Path, loans: FakeNode, o
 
 
 async def test_a_program_that_answers_as_this_site_does(
-    folder: Path, loans: FakeNode, own: OwnRecord, tmp_path: Path
+    folder: Path, loans: FakeNode, own: LocalModelRecord, tmp_path: Path
 ) -> None:
     (tmp_path / "loans.csv").write_text("income,repaid\n" + "1,yes\n-2,no\n" * 20)
     with (folder / "node.toml").open("a") as file:

@@ -17,7 +17,7 @@ from appliance.trainer.approvals import FOLDER, Approvals
 from appliance.trainer.code import code_digest
 from appliance.words.errors import OperatorError
 from appliance.words.ids import digest_of, short
-from appliance.words.requests import Decide, Steer
+from appliance.words.requests import SetApproval, SetStudyState
 from appliance.words.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.words.studies import Study
 from tests.ports import free_ports
@@ -197,7 +197,7 @@ async def test_to_approve_and_to_refuse_is_written_here_and_told_the_cluster(fol
     assert _is_approved(folder, LOANS)
     assert (await _ask(folder, fake, "study", "refuse", "loans")).exit_code == 0
     assert not _is_approved(folder, LOANS)
-    assert fake.asked == [Decide("loans", LOANS.digest, approves=approves) for approves in (True, False)]
+    assert fake.asked == [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
 
 
 async def test_an_approval_is_for_what_was_shown(folder: Path, fake: FakeNode) -> None:
@@ -227,7 +227,7 @@ async def test_an_approval_that_can_not_be_written_is_not_told_either(folder: Pa
 async def test_a_study_is_steered(folder: Path, fake: FakeNode, command: str, said: str) -> None:
     result = await _ask(folder, fake, "study", command, "loans", answer="y\n")
     assert result.stdout.splitlines()[-1] == said
-    assert fake.asked == [msgspec.convert({"type": "Steer", "study": "loans", "to": command}, Steer)]
+    assert fake.asked == [msgspec.convert({"type": "Steer", "study": "loans", "to": command}, SetStudyState)]
     fake.refusal = "there is no leader now, so it was not done; see p2pfl-node status"
     assert _sentence(await _ask(folder, fake, "study", command, "loans", answer="y\n")) == fake.refusal
 
@@ -236,7 +236,7 @@ async def test_nothing_is_deleted_by_mistake(folder: Path, fake: FakeNode) -> No
     assert (await _ask(folder, fake, "study", "delete", "loans", answer="\n")).exit_code == 1
     assert fake.asked == []
     assert (await _ask(folder, fake, "study", "delete", "loans", "--yes")).exit_code == 0
-    assert fake.asked == [Steer("loans", "delete")]
+    assert fake.asked == [SetStudyState("loans", "delete")]
 
 
 # --- check ------------------------------------------------------------------------------------------------------------

@@ -10,13 +10,22 @@ import msgspec
 from appliance.consensus.driver import COMPACT_AFTER, ConsensusDriver
 from appliance.consensus.signatures import Signatures
 from appliance.raft.chain import BEGINNING
-from appliance.raft.contradictions import Contradiction
-from appliance.raft.durable import Roll
+from appliance.raft.contradictions import Equivocation
+from appliance.raft.durable import VoterHistory
 from appliance.raft.membership import Membership
-from appliance.raft.messages import AppendEntries, Claim, Entry, Proof, RaftMessage, RequestVote, TimeoutNow, encode
+from appliance.raft.messages import (
+    AppendEntries,
+    Entry,
+    QuorumCertificate,
+    RaftMessage,
+    RequestVote,
+    TimeoutNow,
+    Vote,
+    encode,
+)
 from appliance.raft.proof import content_of
 from appliance.raft.ready import Role
-from appliance.raft.stretch import Stretch
+from appliance.raft.stretch import CertifiedEntries
 from appliance.words.clock import system_clock
 from appliance.words.ids import LAST_TERM, NodeName, Term
 from appliance.words.settings import Cluster, Consensus, Member
@@ -58,8 +67,8 @@ class BareKeys(VirtualKeys):
 
 def claims_to_lead(liar: NodeName, voters: Membership, sign: Callable[[bytes], bytes]) -> list[bytes]:
     """Return all that could make a node the leader of the last term, if it were believed. Only the liar has signed."""
-    claim = Claim("vote", voters.key, BEGINNING, LAST_TERM, liar)
-    votes = Proof(claim, dict.fromkeys(voters.voters, sign(content_of(claim))))
+    claim = Vote("vote", voters.key, BEGINNING, LAST_TERM, liar)
+    votes = QuorumCertificate(claim, dict.fromkeys(voters.voters, sign(content_of(claim))))
     messages: list[RaftMessage] = [
         TimeoutNow(LAST_TERM, liar),
         RequestVote(LAST_TERM, False, LAST_TERM, LAST_TERM, voters.key, BEGINNING, None, votes),
@@ -88,7 +97,7 @@ class Node:
         self.roles: list[tuple[Role, Term, NodeName | None]] = []
         self.members: frozenset[NodeName] = frozenset()
         self.restored = 0
-        self.shown: list[tuple[Stretch, Roll]] = []
+        self.shown: list[tuple[CertifiedEntries, VoterHistory]] = []
         self.refused: set[bytes] = set()
         """No correct leader proposes these."""
         self.lacking: set[bytes] = set()
@@ -125,10 +134,10 @@ class Node:
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
         self.data += [entry.data for entry in entries if entry.kind == "data"]
 
-    def on_shown(self, stretch: Stretch, roll: Roll) -> None:
+    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         self.shown.append((stretch, roll))
 
-    def on_contradiction(self, found: Contradiction) -> None:
+    def on_contradiction(self, found: Equivocation) -> None:
         raise AssertionError(found)
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:

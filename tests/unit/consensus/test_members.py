@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.consensus.partners import FAREWELL_S, Partners
+from appliance.consensus.partners import FAREWELL_S, PeerAddresses
 from appliance.consensus.places import members_of, membership_of
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
@@ -145,7 +145,7 @@ async def test_a_removed_node_learns_of_it_though_the_news_was_lost(
 
 def test_a_node_that_left_is_heard_for_a_while() -> None:
     a, b = Member(host="a"), Member(host="b")
-    partners, now = Partners(), Monotonic(0.0)
+    partners, now = PeerAddresses(), Monotonic(0.0)
     partners.set_members({"a": a, "b": b}, now)
     partners.set_members({"a": a}, now)
     assert (partners.expire(now), partners.places) == (False, {"a": a, "b": b})

@@ -15,9 +15,9 @@ from appliance.raft.messages import (
     End,
     Entry,
     Index,
-    MemberSignature,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
     decode,
 )
 from appliance.raft.ready import Role
@@ -77,9 +77,9 @@ class Watched:
                 holds = message.index <= self.index
             case AppendEntries():
                 holds = message.previous.index + len(message.entries) <= self.index
-            case MemberSignature(claim) if claim.kind == "held":
+            case SignedVote(claim) if claim.kind == "held":
                 holds = claim.mark.index <= self.index
-            case MemberSignature(claim):
+            case SignedVote(claim):
                 holds = claim.mark.end <= self.proven
         if not holds:
             self.too_early.append(f"{self.node.name} sends {message}")

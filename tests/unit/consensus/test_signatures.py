@@ -10,8 +10,8 @@ import pytest
 from appliance.mesh.pki.authority import Authority
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.pki.signatures import _MOST, Certificates
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.signatures import _MOST, ConsensusSigner
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.errors import RemoteError, StateError
 from appliance.words.ids import NodeName
 from tests.unit.consensus.loopback import Node, free_cluster, until
@@ -30,7 +30,7 @@ class Site:
         self._folder = folder
         self._name = name
         self._authority = authority
-        self.trust = Trust.of(authority)
+        self.trust = TrustStore.of(authority)
         self.file = folder / f"{name}.certificates"
         self.renew()
         self.start(cluster)
@@ -42,7 +42,7 @@ class Site:
 
     def start(self, cluster: str = "c") -> None:
         """Read the file again."""
-        self.certificates = Certificates(lambda: self.identity, lambda: self.trust, cluster, self.file)
+        self.certificates = ConsensusSigner(lambda: self.identity, lambda: self.trust, cluster, self.file)
 
     def shows(self, other: "Site") -> None:
         """Show another node all certificates that this one knows."""
@@ -112,7 +112,7 @@ def test_of_a_node_that_is_renewed_again_and_again_the_newest_certificates_stay(
 
 def test_expired_and_revoked_certificates_count_on_all_nodes_alike(a: Site, b: Site) -> None:
     a.renew(LONG_AGO)
-    b.trust = Trust(b.trust.authorities, (revoke(AUTHORITY, [a.identity.serial]),))
+    b.trust = TrustStore(b.trust.authorities, (revoke(AUTHORITY, [a.identity.serial]),))
     a.shows(b)
     assert b.certificates.has_signed("a", CONTENT, a.certificates.sign(CONTENT))
 

@@ -26,10 +26,10 @@ from appliance.mesh.pki.authority import NODE_LIFETIME, Authority, certificate_p
 from appliance.mesh.pki.revocations import revoke
 from appliance.operator.client import NodeApi
 from appliance.raft.membership import Membership, of
-from appliance.raft.messages import Claim, Mark
+from appliance.raft.messages import LogPoint, Vote
 from appliance.raft.proof import content_of
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Change, Decide, Demand, Demanded, StartStudy, Steer
+from appliance.words.requests import Change, SetApproval, SetStudyState, SignedRequest, SiteRequest, StartStudy
 from appliance.words.settings import Privacy
 from appliance.words.studies import FirstModel, Study
 from tests.releases.stored import HERE
@@ -76,7 +76,7 @@ class Log:
         self.index += 1
         entry = pack((self.index if stated is None else stated, 1, kind, pack(data), None))
         chain = sha256(bytes(32) + sha256(entry).digest()).digest()
-        claim = content_of(Claim("sure", self.voters.key, Mark(1, self.index, chain)))
+        claim = content_of(Vote("sure", self.voters.key, LogPoint(1, self.index, chain)))
         return {
             "history": len(self.histories) - 1,
             "before": {"index": self.index - 1, "chain": bytes(32).hex()},
@@ -89,10 +89,10 @@ class Log:
         self.histories[-1]["changes"].append(self.commit(voters, kind, **how))
         self.voters = voters
 
-    def request(self, by: str, change: Change) -> Demanded:
-        content = pack(Demand(self.index.to_bytes(16), by, self.index + 1, change))
+    def request(self, by: str, change: Change) -> SignedRequest:
+        content = pack(SiteRequest(self.index.to_bytes(16), by, self.index + 1, change))
         certificate = self.issued[by].public_bytes(Encoding.DER)
-        entry = Demanded(self.now.timestamp(), content, certificate, self.sign(by, "demand", content))
+        entry = SignedRequest(self.now.timestamp(), content, certificate, self.sign(by, "demand", content))
         self.steps.append(self.commit(entry, "data"))
         return entry
 
@@ -102,7 +102,7 @@ class Log:
 
     def decide(self, *sites: str, approves: bool = True) -> "Log":
         for site in sites:
-            self.request(site, Decide(self.study.name, self.study.digest, approves))
+            self.request(site, SetApproval(self.study.name, self.study.digest, approves))
         return self
 
     def version(self, kind: str = "data", by: Sequence[str] = (), stated: int | None = None, **fields: Any) -> "Log":
@@ -301,7 +301,7 @@ def test_versions_of_a_namesake_with_another_budget_are_rejected(tmp_path: Path,
 
 
 def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) -> None:
-    approval = log.start().decide("node1", "node2").request("node3", Decide("loans", STUDY.digest, approves=True))
+    approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
     with pytest.raises(WrongError, match="approval of node3 is missing"):
         log.version().verify()
@@ -319,7 +319,7 @@ def test_an_omitted_refusal_is_not_detected_so_the_output_counts_omitted_entries
 
 
 def test_another_kind_of_request_is_no_approval(log: Log) -> None:
-    log.start().request("node1", Steer("loans", "pause"))
+    log.start().request("node1", SetStudyState("loans", "pause"))
     with pytest.raises(WrongError, match="about another study"):
         log.verify()
 

@@ -10,18 +10,18 @@ import pytest
 from appliance.evidence import store
 from appliance.evidence.store import EvidenceStore
 from appliance.raft.chain import BEGINNING, following
-from appliance.raft.durable import Roll
+from appliance.raft.durable import VoterHistory
 from appliance.raft.membership import of
-from appliance.raft.messages import Claim, Entry, Proof
-from appliance.raft.stretch import Stretch
+from appliance.raft.messages import Entry, QuorumCertificate, Vote
+from appliance.raft.stretch import CertifiedEntries
 from appliance.words.errors import DiskFullError
 from appliance.words.ids import digest_of
 from appliance.words.models import GlobalModel
 
-ROLL = Roll(of("abc"))
+ROLL = VoterHistory(of("abc"))
 
 
-def commits(versions: int, study: str = "digits") -> list[Stretch]:
+def commits(versions: int, study: str = "digits") -> list[CertifiedEntries]:
     """Return what commits a leader's first entry, and then each version."""
     entries = [Entry(1, 1, "leads", b"a")]
     for version in range(versions):
@@ -31,22 +31,24 @@ def commits(versions: int, study: str = "digits") -> list[Stretch]:
     found, before = [], BEGINNING
     for entry in entries:
         mark = following(before, entry)
-        found.append(Stretch(before, (entry,), Proof(Claim("sure", b"", mark), {"a": b"signature"})))
+        found.append(
+            CertifiedEntries(before, (entry,), QuorumCertificate(Vote("sure", b"", mark), {"a": b"signature"}))
+        )
         before = mark
     return found
 
 
-def joined(stretches: list[Stretch]) -> Stretch:
+def joined(stretches: list[CertifiedEntries]) -> CertifiedEntries:
     """Return the same as one stretch: what a node shows first after a restart."""
-    return Stretch(stretches[0].before, tuple(each.entries[0] for each in stretches), stretches[-1].proof)
+    return CertifiedEntries(stretches[0].before, tuple(each.entries[0] for each in stretches), stretches[-1].proof)
 
 
-def add(evidence: EvidenceStore, stretch: Stretch, roll: Roll = ROLL) -> None:
+def add(evidence: EvidenceStore, stretch: CertifiedEntries, roll: VoterHistory = ROLL) -> None:
     evidence.add(stretch, roll)
     evidence.write()
 
 
-def kept(path: Path) -> list[Stretch]:
+def kept(path: Path) -> list[CertifiedEntries]:
     return [stretch for _, stretch in EvidenceStore(path).read().stretches]
 
 
@@ -119,7 +121,7 @@ def test_old_versions_go_and_what_else_was_said_stays(tmp_path: Path, monkeypatc
 
 
 def test_who_may_sign_is_kept_with_what_they_have_signed(tmp_path: Path) -> None:
-    evidence, others = EvidenceStore(tmp_path / "evidence"), Roll(of("abcd"))
+    evidence, others = EvidenceStore(tmp_path / "evidence"), VoterHistory(of("abcd"))
     first, second, third = commits(3)[1:]
     for stretch, roll in [(first, ROLL), (second, ROLL), (third, others)]:
         add(evidence, stretch, roll)

@@ -10,7 +10,7 @@ from appliance.aggregation.sums import ColumnSums, columns_to_tell
 from appliance.aggregation.tensors import serialise
 from appliance.exchange.ports import KeyPool
 from appliance.trainer.tables.task import tabular
-from appliance.words.messages import Sealed
+from appliance.words.messages import EnvelopeMessage
 from appliance.words.settings import Data
 from tests.unit.exchange.test_work import Pair
 
@@ -64,6 +64,6 @@ def test_all_envelopes_have_one_length(pair: Pair) -> None:
         pair.counts = counts.encode()
         kept = pair.keep(serialise({}, ()), samples)
         sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
-        assert isinstance(sealed, Sealed)
+        assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

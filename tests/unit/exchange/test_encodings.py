@@ -16,9 +16,9 @@ from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.rounds.giving import FinishedUpdate
 from appliance.storage import checked, files, models
 from appliance.storage.checked import Absent
-from appliance.storage.models import KeptUpdate, Residual
+from appliance.storage.models import PendingUpdate, Residual
 from appliance.words.errors import ApplianceError, StateError
-from appliance.words.messages import Sealed
+from appliance.words.messages import EnvelopeMessage
 from appliance.words.models import Encoding, TensorLayout
 from appliance.words.settings import Aggregation, Delivery
 from tests.unit.aggregation.layouts import whole
@@ -66,7 +66,7 @@ def test_an_encoded_update_is_decoded_before_the_strategy_sees_it_and_its_loss_k
     update = step(int8)
     arrays = sent(int8, update)
     kept = int8.updates.get()
-    assert isinstance(kept, KeptUpdate)
+    assert isinstance(kept, PendingUpdate)
     exact = parse(kept.weights, int8.layout)
     assert all(0 < np.abs(arrays[name] - exact[name]).max() <= 1.01 / 254 for name in exact)
     assert lost(int8) is None, "nothing holds before the round is committed"
@@ -165,7 +165,9 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
         with pytest.raises(KeyboardInterrupt):
             live_on()
     int8.participant = int8.restarted()
-    assert isinstance(int8.updates.get(), KeptUpdate), "so the core, told of the commit again, has it forgotten again"
+    assert isinstance(int8.updates.get(), PendingUpdate), (
+        "so the core, told of the commit again, has it forgotten again"
+    )
     for _ in range(2):
         int8.participant.forget(update.update_id, int8.announcement.key_id)
         rest = lost(int8)
@@ -223,7 +225,7 @@ def test_a_disk_that_takes_no_residual_costs_no_update(
 def test_an_update_in_another_encoding_than_the_round_takes_is_refused_and_told_so(int8: Pair) -> None:
     update = step(int8)
     sealed = int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
-    assert isinstance(sealed, Sealed)
+    assert isinstance(sealed, EnvelopeMessage)
     opened = int8.leader.open(sealed.envelope)
     assert isinstance(opened, OpenedUpdate)
     assert opened.refusal == "it is encoded as float16, and this round takes int8"
@@ -262,7 +264,7 @@ def test_the_length_of_an_envelope_depends_on_the_encoding_alone(
     for update in (changed(pair, lambda array: array), changed(pair, lambda array: array * np.float32(-1e30))):
         kept = pair.keep(update, 10**12)
         sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, encoding)
-        assert isinstance(sealed, Sealed)
+        assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1
 
@@ -277,7 +279,7 @@ def test_updates_are_the_difference_to_the_network_alone_of_a_base_with_a_strate
     pair.start_round()
     update = step(pair)
     kept = pair.updates.get()
-    assert isinstance(kept, KeptUpdate)
+    assert isinstance(kept, PendingUpdate)
     exact = parse(kept.weights, pair.layout)
     arrays = sent(pair, update)
     assert arrays.keys() == exact.keys()

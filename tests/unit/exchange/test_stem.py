@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from appliance.exchange.sealed.stem import VISITS, HandIn, HandOn, Stem
+from appliance.exchange.sealed.stem import VISITS, CrowdsRouter, DeliverToLeader, ForwardToPeer
 
 RELAYS = frozenset({"node1", "node2", "node3", "node4"})
 
@@ -13,10 +13,10 @@ RELAYS = frozenset({"node1", "node2", "node3", "node4"})
 def walk(origin: str, seed: int, relays: frozenset[str] = RELAYS) -> list[str]:
     """Return the nodes of one envelope's way, its author first and the one that delivers last."""
     source = random.Random(seed)
-    stems = {name: Stem(name, source) for name in relays | {origin}}
+    stems = {name: CrowdsRouter(name, source) for name in relays | {origin}}
     way = [origin]
     step = stems[origin].begin(relays)
-    while isinstance(step, HandOn):
+    while isinstance(step, ForwardToPeer):
         assert step.peer != way[-1], "an envelope is never sent to its sender"
         way.append(step.peer)
         arrived = stems[step.peer].arrived(b"id", relays)
@@ -43,7 +43,7 @@ def test_a_stem_costs_two_hops_of_which_some_stay_where_they_are() -> None:
 
 
 def test_a_node_that_is_alone_with_the_leader_delivers_itself() -> None:
-    assert Stem("node1", random.Random(1)).begin({"node1"}) == HandIn()
+    assert CrowdsRouter("node1", random.Random(1)).begin({"node1"}) == DeliverToLeader()
 
 
 def test_an_author_that_is_no_relay_is_one_all_the_same() -> None:
@@ -53,7 +53,7 @@ def test_an_author_that_is_no_relay_is_one_all_the_same() -> None:
 
 
 def test_what_is_repeated_again_and_again_goes_nowhere() -> None:
-    stem = Stem("node1", random.Random(1))
+    stem = CrowdsRouter("node1", random.Random(1))
     steps = [stem.arrived(b"same", RELAYS) for _ in range(VISITS + 3)]
     assert None not in steps[:VISITS]
     assert steps[VISITS:] == [None] * 3
@@ -61,7 +61,7 @@ def test_what_is_repeated_again_and_again_goes_nowhere() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    stem = Stem("node1", random.Random(1))
+    stem = CrowdsRouter("node1", random.Random(1))
     for number in range(10_000):
         stem.arrived(number.to_bytes(4, "big"), RELAYS)
     assert len(stem._visits) == len(stem._order) == 4096

@@ -13,17 +13,17 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.state import parse_model
 from appliance.aggregation.sums import columns_of
 from appliance.aggregation.tensors import Array, parse, serialise
-from appliance.exchange.aggregator import AggregatorWork
+from appliance.exchange.aggregator import AggregatorJobs
 from appliance.exchange.envelopes.format import parse_header
-from appliance.exchange.participant import OpenedReceipt, ParticipantWork
+from appliance.exchange.participant import OpenedReceipt, ParticipantJobs
 from appliance.exchange.ports import KeyPool
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.exchange.sealed.encoder import UpdateEncoder
 from appliance.exchange.sealed.tokens.wallet import Wallet
 from appliance.rounds.giving import FinishedUpdate
-from appliance.site.assignment import Order, WorkKind
-from appliance.storage.judgements import Judgements
-from appliance.storage.models import KeptUpdate, ModelStore, ResidualStore, UpdateStore
+from appliance.site.assignment import WorkKind, WorkOrder
+from appliance.storage.judgements import EvaluationStore
+from appliance.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
 from appliance.trainer import datasets
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.images import AnnTask
@@ -33,7 +33,7 @@ from appliance.trainer.trainer import Trainer
 from appliance.words.clock import system_clock
 from appliance.words.errors import ApplianceError, RemoteError
 from appliance.words.ids import Digest
-from appliance.words.messages import Announcement, ModelRequest, Sealed
+from appliance.words.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.words.models import Encoding, RoundKind
 from appliance.words.settings import SERVER_OPTIMIZERS, Aggregation, Data, Delivery, Training
 from appliance.words.studies import FirstModel, Study
@@ -72,27 +72,27 @@ class Pair:
         self.first = FirstModel(self.base, *learned, metrics=trainer.metrics)
         self.announce(1)
 
-    def leading(self) -> AggregatorWork:
+    def leading(self) -> AggregatorJobs:
         """Return the leader's work as it begins."""
-        return AggregatorWork(self.leader_models, self.keys, secrets.token_bytes, folder=self.folder / "collected")
+        return AggregatorJobs(self.leader_models, self.keys, secrets.token_bytes, folder=self.folder / "collected")
 
-    def restarted(self) -> ParticipantWork:
+    def restarted(self) -> ParticipantJobs:
         """Return the participant's work as it begins, with what is on its disk."""
-        return ParticipantWork(
+        return ParticipantJobs(
             VirtualTrainer(Approvals(self.folder, "all"), lambda _: self.session, self.models, self.updates, batches=1),
             self.models,
             self.updates,
             self.keys,
             secrets.token_bytes,
-            judgements=Judgements(self.folder / "judgements"),
+            judgements=EvaluationStore(self.folder / "judgements"),
             encoder=UpdateEncoder(self.models, self.residuals),
             wallet=self.wallet,
         )
 
-    def order(self, kind: WorkKind = "train") -> Order:
+    def order(self, kind: WorkKind = "train") -> WorkOrder:
         """Return what the node asks of its trainer in round 1."""
         first = self.first
-        return Order(kind, 1, self.base, self.study, first.task, first.classes, first.columns, first.metrics)
+        return WorkOrder(kind, 1, self.base, self.study, first.task, first.classes, first.columns, first.metrics)
 
     def train(self, kind: WorkKind = "train") -> FinishedUpdate | None:
         """Have the participant train for round 1."""
@@ -100,7 +100,9 @@ class Pair:
 
     def announce(self, term: int) -> None:
         key_id, public_key = self.leader.begin(term)
-        self.announcement = Announcement(cluster="c", leader="node0", term=term, key_id=key_id, public_key=public_key)
+        self.announcement = LeaderKeyAnnouncement(
+            cluster="c", leader="node0", term=term, key_id=key_id, public_key=public_key
+        )
 
     def elect(self, term: int) -> None:
         """Let a node lead that has done nothing yet, and has of all that was before only the base model's bytes."""
@@ -129,20 +131,20 @@ class Pair:
 
     def deliver(self, update: FinishedUpdate) -> OpenedUpdate:
         sealed = self.participant.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
-        assert isinstance(sealed, Sealed)
+        assert isinstance(sealed, EnvelopeMessage)
         opened = self.leader.open(sealed.envelope)
         assert isinstance(opened, OpenedUpdate)
         return opened
 
-    def answered(self, sealed: Sealed | None) -> OpenedReceipt | Digest:
-        assert isinstance(sealed, Sealed)
+    def answered(self, sealed: EnvelopeMessage | None) -> OpenedReceipt | Digest:
+        assert isinstance(sealed, EnvelopeMessage)
         return self.participant.open_answer(sealed.envelope, parse_header(sealed.envelope).key_id)
 
     def keep(self, weights: bytes, samples: int = 10) -> FinishedUpdate:
         update_id = secrets.token_bytes(16)
         keep(
             self.updates,
-            KeptUpdate(update_id, self.study.name, 1, self.base, samples, self.counts, weights=memoryview(weights)),
+            PendingUpdate(update_id, self.study.name, 1, self.base, samples, self.counts, weights=memoryview(weights)),
         )
         return FinishedUpdate(update_id, self.study.name, 1, self.base)
 
@@ -168,12 +170,12 @@ def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
     body = pair.leader.seal_proposed(proposed)
     assert pair.participant.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
     kept = pair.updates.get()
-    assert isinstance(kept, KeptUpdate)
+    assert isinstance(kept, PendingUpdate)
     assert pair.models.get(proposed) == bytes(kept.weights), "the average of one update is that update"
     pair.participant.forget(b"another one's id", b"")
-    assert isinstance(pair.updates.get(), KeptUpdate)
+    assert isinstance(pair.updates.get(), PendingUpdate)
     pair.participant.forget(finished.update_id, b"")
-    assert not isinstance(pair.updates.get(), KeptUpdate)
+    assert not isinstance(pair.updates.get(), PendingUpdate)
 
 
 def test_a_bad_update_is_refused_with_a_reason_and_another_still_counts(pair: Pair) -> None:
@@ -204,7 +206,7 @@ def test_an_update_of_a_term_that_has_ended_makes_no_model(pair: Pair) -> None:
     pair.start_round()
     sealed = pair.participant.seal_update(pair.keep(good).update_id, pair.announcement, pair.token_key, "float32")
     opened = pair.deliver(pair.keep(good))
-    assert isinstance(sealed, Sealed)
+    assert isinstance(sealed, EnvelopeMessage)
     pair.leader.end()
     with pytest.raises(RemoteError):
         pair.leader.open(sealed.envelope)
@@ -244,7 +246,7 @@ def test_training_stops_when_asked_and_without_its_base_says_so(pair: Pair) -> N
 
 
 def test_the_first_model_is_the_trainers_and_says_what_it_is_of(pair: Pair) -> None:
-    made = pair.participant.make_first_model(pair.participant.assign(Order("first", 0, None, pair.study)))
+    made = pair.participant.make_first_model(pair.participant.assign(WorkOrder("first", 0, None, pair.study)))
     assert made.digest == pair.base
     assert (made.task, made.classes) == (pair.trainer.fingerprint, 10)
     assert pair.models.digests() == {pair.base}
@@ -442,6 +444,6 @@ def test_all_envelopes_of_a_tally_have_one_length(pair: Pair) -> None:
         pair.counts = counts
         kept = pair.keep(nothing, samples)
         sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
-        assert isinstance(sealed, Sealed)
+        assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

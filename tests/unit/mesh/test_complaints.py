@@ -2,7 +2,7 @@
 
 import pytest
 
-from appliance.mesh.complaints import STRANGERS, Complaints
+from appliance.mesh.complaints import STRANGERS, PeerFaultLog
 from appliance.words.ids import Monotonic
 
 
@@ -16,7 +16,7 @@ class Clock:
 
 def test_each_reason_is_said_once_a_minute_for_each_peer(caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
-    complaints = Complaints(clock)
+    complaints = PeerFaultLog(clock)
     for now in (0.0, 1.0, 59.0, 60.0):
         clock.now = now
         for peer in ("node1", "node2"):
@@ -28,7 +28,7 @@ def test_each_reason_is_said_once_a_minute_for_each_peer(caplog: pytest.LogCaptu
 
 
 def test_strangers_are_one_peer_whatever_their_addresses(caplog: pytest.LogCaptureFixture) -> None:
-    complaints = Complaints(Clock())
+    complaints = PeerFaultLog(Clock())
     for number in range(1000):
         complaints.say(STRANGERS, "knock", f"192.0.2.{number % 250}")
     assert [record.getMessage() for record in caplog.records] == [
@@ -40,7 +40,7 @@ def test_strangers_are_one_peer_whatever_their_addresses(caplog: pytest.LogCaptu
 def test_a_peer_with_ever_new_reasons_is_quoted_30_times_and_costs_no_other_its_line(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    complaints = Complaints(Clock())
+    complaints = PeerFaultLog(Clock())
     for number in range(1000):
         complaints.say("hostile", f"format version {number} is unknown")
     complaints.say("node1", "is slow")

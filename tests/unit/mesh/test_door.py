@@ -11,7 +11,7 @@ import pytest
 from appliance.mesh import door, server
 from appliance.mesh.pki.authority import Authority
 from appliance.words.clock import system_clock
-from appliance.words.messages import ResignWanted, encode
+from appliance.words.messages import ResignRequest, encode
 from tests.unit.mesh.town import LIMIT, Town, until
 from tests.unit.mesh.wire import Wire, connect, dribble, port, request, said
 
@@ -26,7 +26,7 @@ async def test_half_open_connections_are_few_and_the_oldest_give_way(
         await until(lambda: sum(wire.is_open for wire in wires) <= 76)
         assert all(wire.is_open for wire in wires[-20:])
         # A newcomer that proves who it is gets in all the same.
-        honest.send("node0", ResignWanted(1))
+        honest.send("node0", ResignRequest(1))
         await town.inboxes["node0"].holds(1)
     assert said(caplog, "strangers (the latest: 127.0.1.") == 1
 
@@ -65,7 +65,7 @@ async def test_a_stranger_with_a_certificate_of_the_authority_stays_unproven(
         asks = await connect(port(town), guest)
         waits = await connect(port(town), guest)
         wires += [asks, waits]
-        asks.writer.write(request(encode(ResignWanted(1))))
+        asks.writer.write(request(encode(ResignRequest(1))))
         assert b" 403 " in await asks.answer()
         for wire in wires:
             await wire.ended()
@@ -81,7 +81,7 @@ async def test_an_address_that_calls_too_often_is_shut_out_for_a_while(
             wires.append(wire)
             wire.close()
         await until(lambda: said(caplog, "connect too often from one address") == 1)
-        honest.send("node0", ResignWanted(1))  # from another address
+        honest.send("node0", ResignRequest(1))  # from another address
         await town.inboxes["node0"].holds(1)
 
 
@@ -108,7 +108,7 @@ async def test_no_descriptors_left_is_said_and_waited_for(
                 holder.close()
         reader, writer = await asyncio.open_connection(sock=caller, ssl=tls, server_hostname="node0")
         wires.append(Wire(reader, writer))
-        writer.write(request(encode(ResignWanted(1))))
+        writer.write(request(encode(ResignRequest(1))))
         assert b" 204 " in await wires[0].answer()
     assert said(caplog, "can't accept connections") == 1
 
@@ -119,13 +119,13 @@ async def test_new_connections_use_the_newest_tls_settings(town: Town) -> None:
     await node.start("node0", "127.0.0.1", port(town), town.identity("node0").server_context())
     try:
         async with town.mesh("node1") as old, town.mesh("node2") as new:
-            old.send("node0", ResignWanted(1))
+            old.send("node0", ResignRequest(1))
             await town.inboxes["node0"].holds(1)
             node.set_tls(foreign)
-            new.send("node0", ResignWanted(2))
+            new.send("node0", ResignRequest(2))
             await until(lambda: new.lost["node0"] == 1)
-            old.send("node0", ResignWanted(3))  # on its old connection
-            assert (await town.inboxes["node0"].holds(2))[1] == ("node1", ResignWanted(3))
+            old.send("node0", ResignRequest(3))  # on its old connection
+            assert (await town.inboxes["node0"].holds(2))[1] == ("node1", ResignRequest(3))
     finally:
         await node.stop()
 
@@ -149,7 +149,7 @@ async def test_a_host_name_is_listened_to_on_all_its_addresses(town: Town) -> No
     await node.start("node0", "localhost", port(town), town.identity("node0").server_context())
     try:
         async with town.mesh("node1") as sender:
-            sender.send("node0", ResignWanted(1))
+            sender.send("node0", ResignRequest(1))
             await town.inboxes["node0"].holds(1)
     finally:
         await node.stop()

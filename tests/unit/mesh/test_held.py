@@ -2,7 +2,7 @@
 
 import asyncio
 
-from appliance.mesh.held import HeldConnection
+from appliance.mesh.held import BufferedConnection
 
 
 class Pausing(asyncio.Transport):
@@ -16,7 +16,7 @@ class Pausing(asyncio.Transport):
 
 async def test_bytes_may_come_before_the_connection_is_told_of() -> None:
     """Inside another TLS connection: the peer's first bytes come with the end of its handshake."""
-    held, transport = HeldConnection(), Pausing()
+    held, transport = BufferedConnection(), Pausing()
     held.data_received(bytes(100_000))
     held.connection_made(transport)
     assert not transport.reads

@@ -2,26 +2,34 @@
 
 import pytest
 
-from appliance.mesh.label import Label, label_of, read_label
+from appliance.mesh.label import MessageHeaders, label_of, read_label
 from appliance.words.errors import RemoteError
-from appliance.words.messages import Announcement, HandedOn, MeshMessage, Sealed, Signed, Stored, encode
+from appliance.words.messages import (
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
+    MeshMessage,
+    ModelStoredAck,
+    RelayedEnvelope,
+    SignedStatement,
+    encode,
+)
 from tests.unit.mesh.town import Town
 
 KEY_ID = bytes(32)
 ENVELOPE = memoryview(Town.envelope(b"content"))
-STATEMENT = encode(Announcement("demo", "node0", 7, KEY_ID, bytes(300)))
+STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300)))
 
 
 @pytest.mark.parametrize(
     ("message", "label"),
     [
-        (Stored(3, 1, "sha256:" + "0" * 64), Label("Stored")),
-        (Signed(STATEMENT, b"", b""), Label("Signed", term=7)),
-        (Sealed(ENVELOPE), Label("Sealed", key_id=KEY_ID)),
-        (HandedOn(ENVELOPE), Label("HandedOn", key_id=KEY_ID)),
+        (ModelStoredAck(3, 1, "sha256:" + "0" * 64), MessageHeaders("Stored")),
+        (SignedStatement(STATEMENT, b"", b""), MessageHeaders("Signed", term=7)),
+        (EnvelopeMessage(ENVELOPE), MessageHeaders("Sealed", key_id=KEY_ID)),
+        (RelayedEnvelope(ENVELOPE), MessageHeaders("HandedOn", key_id=KEY_ID)),
     ],
 )
-def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: Label) -> None:
+def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: MessageHeaders) -> None:
     assert label_of(message) == label
     assert read_label({"Host": "node0", **label.headers}) == label
     assert read_label({name.upper(): value for name, value in label.headers.items()}) == label

@@ -80,7 +80,7 @@ async def test_a_member_that_leaves_while_it_is_dialled_is_no_error(town: Town) 
         mesh.lanes.set_members({})
         assert mesh.lanes.explain("node1", ConnectionRefusedError()) == "it is no member any more"
         with pytest.raises(ConnectionAbortedError):
-            await mesh.lanes.dial("node1", lane.Lane(dialled, slot=0))
+            await mesh.lanes.dial("node1", lane.ConsensusStream(dialled, slot=0))
 
 
 async def test_a_peer_with_another_protocol_number_is_no_error(town: Town, node: HttpMesh, wires: list[Wire]) -> None:

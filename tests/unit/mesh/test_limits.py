@@ -10,10 +10,18 @@ import aiohttp
 import pytest
 
 from appliance.mesh import connection, link, server
-from appliance.mesh.label import SHORT_MESSAGE_BYTES, Label, label_of
+from appliance.mesh.label import SHORT_MESSAGE_BYTES, MessageHeaders, label_of
 from appliance.mesh.rates import Limits
 from appliance.words.errors import RemoteError
-from appliance.words.messages import Announcement, MeshMessage, ResignWanted, Sealed, Signed, SnapshotReply, encode
+from appliance.words.messages import (
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
+    MeshMessage,
+    ResignRequest,
+    SignedStatement,
+    SnapshotReply,
+    encode,
+)
 from tests.unit.mesh.town import BOUND_S, LIMIT, Town, until
 from tests.unit.mesh.wire import Wire, connect, dribble, port, request, said
 
@@ -25,16 +33,16 @@ async def test_a_member_with_too_many_connections_loses_its_oldest(
 ) -> None:
     tls = town.identity("node1").client_context()
     async with town.mesh("node0"), town.mesh("node2") as other:
-        other.send("node0", ResignWanted(0))
+        other.send("node0", ResignRequest(0))
         await town.inboxes["node0"].holds(1)
         for _ in range(6):
             wires.append(await connect(port(town), tls))
-            wires[-1].writer.write(request(encode(ResignWanted(1))))
+            wires[-1].writer.write(request(encode(ResignRequest(1))))
             assert b" 204 " in await wires[-1].answer()
         for wire in wires[:2]:
             await wire.ended()
         assert all(wire.is_open for wire in wires[2:])
-        other.send("node0", ResignWanted(2))
+        other.send("node0", ResignRequest(2))
         await town.inboxes["node0"].holds(8)
         assert not other.unreachable
     assert said(caplog, "node1: has too many connections") == 1
@@ -47,7 +55,7 @@ async def test_a_head_that_dribbles_is_cut(town: Town, wires: list[Wire], monkey
     async with town.mesh("node0"):
         wire = await connect(port(town), tls)
         wires.append(wire)
-        wire.writer.write(request(encode(ResignWanted(1))))
+        wire.writer.write(request(encode(ResignRequest(1))))
         assert b" 204 " in await wire.answer()
         dribbles = asyncio.create_task(dribble(wire, b"POST /v1/messages HTTP/1.1\r\n" + b"A: b\r\n" * 1000))
         start = time.monotonic()
@@ -123,7 +131,7 @@ async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
         answers: list[bytes] = []
         start = time.monotonic()
         while not answers or b" 204 " in answers[-1]:
-            wire.writer.write(request(encode(ResignWanted(1))))
+            wire.writer.write(request(encode(ResignRequest(1))))
             answers.append(await wire.answer())
         spent = time.monotonic() - start
         assert b" 429 " in answers[-1]
@@ -131,14 +139,14 @@ async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
         assert 20 < len(answers) < 30 + 20 * spent
         assert node.held_back["node1"] > 0
         await wire.ended()
-        other.send("node0", ResignWanted(2))
+        other.send("node0", ResignRequest(2))
         await town.inboxes["node0"].holds(len(answers))
         assert node.held_back.get("node2", 0) == 0
 
         async def heard_again() -> bool:
             again = await connect(port(town), tls)
             wires.append(again)
-            again.writer.write(request(encode(ResignWanted(3))))
+            again.writer.write(request(encode(ResignRequest(3))))
             return b" 204 " in await again.answer()
 
         async with asyncio.timeout(BOUND_S):
@@ -196,7 +204,7 @@ async def test_a_fault_of_ours_is_told_with_its_traceback_once(town: Town, caplo
 
     async with town.mesh("node0", wants=fails), town.mesh("node1") as sender:
         for term in range(3):
-            sender.send("node0", ResignWanted(term))
+            sender.send("node0", ResignRequest(term))
         await sender._links["node0"].drained()
     assert sum(record.exc_info is not None for record in caplog.records) == 1
 
@@ -204,7 +212,7 @@ async def test_a_fault_of_ours_is_told_with_its_traceback_once(town: Town, caplo
 # --- messages of no use ----------------------------------------------------------------------------------------------
 
 
-async def _post(town: Town, label: Label, message: MeshMessage) -> int:
+async def _post(town: Town, label: MessageHeaders, message: MeshMessage) -> int:
     """Send node0 a message of node1 with any label; return the answer's status."""
     tls = town.identity("node1").client_context()
     async with aiohttp.ClientSession() as session:
@@ -214,34 +222,38 @@ async def _post(town: Town, label: Label, message: MeshMessage) -> int:
 
 
 async def test_what_is_of_no_use_is_let_go_by_its_label(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    asked: list[tuple[str, Label]] = []
+    asked: list[tuple[str, MessageHeaders]] = []
 
-    def wants(peer: str, label: Label) -> str | None:
+    def wants(peer: str, label: MessageHeaders) -> str | None:
         asked.append((peer, label))
         if label.term == 3:
             raise RemoteError("this term is long over")
         return "said of another term" if label.term == 1 else None
 
-    def signed(term: int) -> Signed:
-        statement = Announcement("test", "node1", term, bytes(32), bytes(256))
-        return Signed(encode(statement), b"", b"", memoryview(bytes(1_000_000)))
+    def signed(term: int) -> SignedStatement:
+        statement = LeaderKeyAnnouncement("test", "node1", term, bytes(32), bytes(256))
+        return SignedStatement(encode(statement), b"", b"", memoryview(bytes(1_000_000)))
 
     async with town.mesh("node0", wants=wants):
         for term, status in ((1, 204), (2, 204), (3, 400), (2, 204)):
             assert await _post(town, label_of(signed(term)), signed(term)) == status
         assert await town.inboxes["node0"].holds(2) == [("node1", signed(2))] * 2
-    assert asked == [("node1", Label("Signed", term=term)) for term in (1, 2, 3, 2)]
+    assert asked == [("node1", MessageHeaders("Signed", term=term)) for term in (1, 2, 3, 2)]
     assert said(caplog, "node1: this term is long over") == 1
     assert said(caplog, "said of another term") == 0
 
 
 async def test_a_label_that_lies_is_refused_with_its_message(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    sealed = Sealed(memoryview(Town.envelope(b"content")))
+    sealed = EnvelopeMessage(memoryview(Town.envelope(b"content")))
     async with town.mesh("node0"):
-        for label in (Label("Sealed"), Label("Sealed", key_id=b"1" * 32), Label("HandedOn", key_id=bytes(32))):
+        for label in (
+            MessageHeaders("Sealed"),
+            MessageHeaders("Sealed", key_id=b"1" * 32),
+            MessageHeaders("HandedOn", key_id=bytes(32)),
+        ):
             assert await _post(town, label, sealed) == 400
-        assert await _post(town, Label("Sealed", key_id=bytes(32)), sealed) == 204
-        assert await _post(town, Label("ResignWanted"), SnapshotReply(1, bytes(SHORT_MESSAGE_BYTES))) == 400
+        assert await _post(town, MessageHeaders("Sealed", key_id=bytes(32)), sealed) == 204
+        assert await _post(town, MessageHeaders("ResignWanted"), SnapshotReply(1, bytes(SHORT_MESSAGE_BYTES))) == 400
     assert town.inboxes["node0"].messages == [("node1", sealed)]
     assert said(caplog, "headers say another thing than the message") == 1
     assert said(caplog, "longer than its type can be") == 1
@@ -305,7 +317,7 @@ async def test_a_peer_that_had_too_much_is_left_alone_for_a_while(
     caplog.set_level(logging.DEBUG)
     async with town.mesh("node0") as node, town.mesh("node1") as sender:
         for term in range(20):
-            sender.send("node0", ResignWanted(term))
+            sender.send("node0", ResignRequest(term))
         # In the log: that the peer is unreachable may be over with the next message, a moment later.
         await until(lambda: "it had too many messages" in caplog.text)
         await until(lambda: not sender.unreachable)

@@ -10,7 +10,7 @@ from appliance.mesh import body
 from appliance.mesh.body import Body, Spool
 from appliance.storage.spool import SpoolFile
 from appliance.words.errors import DiskFullError
-from appliance.words.messages import HandedOn, ResignWanted, Sealed
+from appliance.words.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
 from tests.unit.mesh.town import Town, until
 
 LONG = 64 * 1024
@@ -61,11 +61,11 @@ async def test_a_long_envelope_arrives_in_a_file_that_is_gone_with_the_message(t
     folder.mkdir()
     envelope = bytes(number % 251 for number in range(3 * LONG))
     async with town.mesh("node0", spool=spool_in(folder)), town.mesh("node1") as sender:
-        for kind in (Sealed, HandedOn):
+        for kind in (EnvelopeMessage, RelayedEnvelope):
             sender.send("node0", kind(memoryview(town.envelope(envelope))))
         inbox = await town.inboxes["node0"].holds(2)
         assert [message for _, message in inbox] == [
-            kind(memoryview(town.envelope(envelope))) for kind in (Sealed, HandedOn)
+            kind(memoryview(town.envelope(envelope))) for kind in (EnvelopeMessage, RelayedEnvelope)
         ]
         assert mapped(folder) == 2
         inbox.clear()
@@ -84,11 +84,11 @@ async def test_a_node_without_space_says_so_and_the_sender_learns_that_it_was_no
 
     undelivered: list[int] = []
     async with town.mesh("node0", spool=Full), town.mesh("node1") as sender:
-        sender.send("node0", Sealed(memoryview(town.envelope(bytes(LONG)))), lambda: undelivered.append(1))
+        sender.send("node0", EnvelopeMessage(memoryview(town.envelope(bytes(LONG)))), lambda: undelivered.append(1))
         await until(lambda: undelivered == [1])
         assert sender.unreachable == {"node0": "it has no space left for a message of this size"}
-        sender.send("node0", ResignWanted(1))
-        assert await town.inboxes["node0"].holds(1) == [("node1", ResignWanted(1))]
+        sender.send("node0", ResignRequest(1))
+        assert await town.inboxes["node0"].holds(1) == [("node1", ResignRequest(1))]
     assert "this node: can't write in /state" in caplog.text
 
 
@@ -97,7 +97,7 @@ async def test_a_link_holds_no_message_that_it_has_sent(town: Town) -> None:
     async with town.mesh("node0"), town.mesh("node1") as sender:
         buffer = Buffer(town.envelope(bytes(LONG)))
         held = weakref.ref(buffer)
-        sender.send("node0", Sealed(memoryview(buffer)))
+        sender.send("node0", EnvelopeMessage(memoryview(buffer)))
         del buffer
         await town.inboxes["node0"].holds(1)
         await until(lambda: held() is None)

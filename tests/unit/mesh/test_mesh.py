@@ -10,14 +10,14 @@ from collections.abc import Iterator
 import aiohttp
 import pytest
 
-from appliance.mesh.label import Label
+from appliance.mesh.label import MessageHeaders
 from appliance.mesh.mesh import HttpMesh
 from appliance.mesh.pki.authority import Authority
 from appliance.mesh.pki.revocations import revoke
 from appliance.mesh.twins import RETURNS
 from appliance.words.errors import OperatorError
 from appliance.words.fields import wire_tag
-from appliance.words.messages import MeshMessage, ResignWanted, Revocations, SnapshotReply, encode
+from appliance.words.messages import MeshMessage, ResignRequest, Revocations, SnapshotReply, encode
 from appliance.words.settings import Member
 from tests.ports import free_ports
 from tests.unit.mesh.town import LIMIT, Inbox, Town, until
@@ -32,8 +32,8 @@ def _info_is_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 async def test_messages_arrive_in_order_with_the_senders_name(town: Town) -> None:
     async with town.mesh("node0") as sender, town.mesh("node1"):
         for term in range(50):
-            sender.send("node1", ResignWanted(term))
-        assert await town.inboxes["node1"].holds(50) == [("node0", ResignWanted(term)) for term in range(50)]
+            sender.send("node1", ResignRequest(term))
+        assert await town.inboxes["node1"].holds(50) == [("node0", ResignRequest(term)) for term in range(50)]
 
 
 async def test_a_broadcast_reaches_all_peers_or_those_it_is_for(town: Town) -> None:
@@ -49,16 +49,16 @@ async def test_a_broadcast_reaches_all_peers_or_those_it_is_for(town: Town) -> N
 
 async def test_what_a_node_sends_to_itself_arrives_later_and_not_at_once(town: Town) -> None:
     async with town.mesh("node0") as sender:
-        sender.send("node0", ResignWanted(1))
+        sender.send("node0", ResignRequest(1))
         assert town.inboxes["node0"].messages == []
-        assert await town.inboxes["node0"].holds(1) == [("node0", ResignWanted(1))]
+        assert await town.inboxes["node0"].holds(1) == [("node0", ResignRequest(1))]
 
 
 async def test_closing_sends_what_is_queued(town: Town) -> None:
     async with town.mesh("node1"):
         async with town.mesh("node0") as sender:
-            sender.send("node1", ResignWanted(1))
-        assert town.inboxes["node1"].messages == [("node0", ResignWanted(1))]
+            sender.send("node1", ResignRequest(1))
+        assert town.inboxes["node1"].messages == [("node0", ResignRequest(1))]
 
 
 async def test_a_peer_that_is_down_is_told_of_once_and_once_when_it_is_back(
@@ -69,19 +69,19 @@ async def test_a_peer_that_is_down_is_told_of_once_and_once_when_it_is_back(
 
     async with town.mesh("node0") as sender:
         for term in range(5):
-            sender.send("node1", ResignWanted(term))
+            sender.send("node1", ResignRequest(term))
         await until(lambda: sender.lost["node1"] == 5)
         assert lines("can't be reached") == 1
         assert sender.unreachable == {"node1": "connection refused"}
         identity = town.identity("node1")
         async with town.mesh("node1", identity):
-            sender.send("node1", ResignWanted(7))
+            sender.send("node1", ResignRequest(7))
             await town.inboxes["node1"].holds(1)
             await until(lambda: not sender.unreachable)
         # The same peer again, on the same port: the kept connection is broken, and the message arrives all the same.
         async with town.mesh("node1", identity):
-            sender.send("node1", ResignWanted(8))
-            assert (await town.inboxes["node1"].holds(2))[1] == ("node0", ResignWanted(8))
+            sender.send("node1", ResignRequest(8))
+            assert (await town.inboxes["node1"].holds(2))[1] == ("node0", ResignRequest(8))
     assert lines("is reached again") == 1
     assert lines("can't be reached") == 1
 
@@ -89,12 +89,12 @@ async def test_a_peer_that_is_down_is_told_of_once_and_once_when_it_is_back(
 async def test_who_sends_can_learn_that_a_message_was_not_delivered(town: Town) -> None:
     undelivered: list[int] = []
     async with town.mesh("node0") as sender:
-        sender.send("node1", ResignWanted(1), lambda: undelivered.append(1))
+        sender.send("node1", ResignRequest(1), lambda: undelivered.append(1))
         assert not undelivered, "not before it has returned"
         await until(lambda: undelivered == [1])
         async with town.mesh("node1"):
-            sender.send("node1", ResignWanted(999), lambda: undelivered.append(999))  # refused: it got there
-            sender.send("node1", ResignWanted(2), lambda: undelivered.append(2))
+            sender.send("node1", ResignRequest(999), lambda: undelivered.append(999))  # refused: it got there
+            sender.send("node1", ResignRequest(2), lambda: undelivered.append(2))
             await town.inboxes["node1"].holds(1)
     assert undelivered == [1]
 
@@ -104,8 +104,8 @@ async def test_a_node_of_a_foreign_authority_is_shut_out_both_ways(
 ) -> None:
     foreign = town.identity("node1", Authority.create("test"))
     async with town.mesh("node0") as ours, town.mesh("node1", foreign) as theirs:
-        ours.send("node1", ResignWanted(1))
-        theirs.send("node0", ResignWanted(1))
+        ours.send("node1", ResignRequest(1))
+        theirs.send("node0", ResignRequest(1))
         await until(lambda: ours.lost["node1"] == 1 and theirs.lost["node0"] == 1)
         assert town.inboxes["node0"].messages == town.inboxes["node1"].messages == []
         assert "its certificate is not that of node1" in ours.unreachable["node1"]
@@ -113,7 +113,7 @@ async def test_a_node_of_a_foreign_authority_is_shut_out_both_ways(
 
 async def test_a_peer_with_another_members_certificate_is_not_sent_to(town: Town) -> None:
     async with town.mesh("node0") as sender, town.mesh("node1", town.identity("node2")):
-        sender.send("node1", ResignWanted(1))
+        sender.send("node1", ResignRequest(1))
         await until(lambda: sender.lost["node1"] == 1)
         assert "its certificate is not that of node1" in sender.unreachable["node1"]
         assert town.inboxes["node1"].messages == []
@@ -130,7 +130,7 @@ async def test_a_certificate_of_our_authority_with_no_members_name_is_refused(
         on_message=Inbox(),
     )
     async with town.mesh("node0"), stranger:
-        stranger.send("node0", ResignWanted(1))
+        stranger.send("node0", ResignRequest(1))
         await until(lambda: stranger.lost["node0"] == 1)
         assert "member of the cluster" in stranger.unreachable["node0"]
     assert town.inboxes["node0"].messages == []
@@ -139,7 +139,7 @@ async def test_a_certificate_of_our_authority_with_no_members_name_is_refused(
 
 async def _post(town: Town, kind: type[MeshMessage], data: object) -> int:
     """Post raw content to node0 as node1."""
-    tls, headers = town.identity("node1").client_context(), Label(wire_tag(kind)).headers
+    tls, headers = town.identity("node1").client_context(), MessageHeaders(wire_tag(kind)).headers
     async with aiohttp.ClientSession() as session:
         url = town.url("node0")
         async with session.post(url, data=data, ssl=tls, server_hostname="node0", headers=headers) as answer:
@@ -147,10 +147,10 @@ async def _post(town: Town, kind: type[MeshMessage], data: object) -> int:
 
 
 async def test_garbage_is_refused_and_told_of_once(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    content = [b"", b"\xc1", b"rubbish", encode(ResignWanted(1))[:-1], encode(ResignWanted(999))]
+    content = [b"", b"\xc1", b"rubbish", encode(ResignRequest(1))[:-1], encode(ResignRequest(999))]
     async with town.mesh("node0"):
         for data in content * 2:
-            assert await _post(town, ResignWanted, data) == 400
+            assert await _post(town, ResignRequest, data) == 400
     said = [record.getMessage() for record in caplog.records if "once a minute" in record.getMessage()]
     assert len(said) == len(set(said))
     assert any("the test refuses this one" in line for line in said)
@@ -207,7 +207,7 @@ async def test_closing_is_prompt_beside_a_peer_that_never_answers(town: Town) ->
         mute.listen()
         loop = asyncio.get_running_loop()
         async with town.mesh("node0") as sender:
-            sender.send("node1", ResignWanted(1))
+            sender.send("node1", ResignRequest(1))
             start = loop.time()
         assert loop.time() - start < 4.0
 
@@ -216,23 +216,23 @@ async def test_a_peer_that_comes_back_elsewhere_is_reached_there(town: Town) -> 
     before = {**town.members, "node1": Member(host="127.0.0.1", mesh_port=free_ports())}
     async with town.mesh("node0") as sender, town.mesh("node1"):
         sender.set_members(before)
-        sender.send("node1", ResignWanted(1))
+        sender.send("node1", ResignRequest(1))
         await until(lambda: "node1" in sender.unreachable)
         sender.set_members(town.members)
-        sender.send("node1", ResignWanted(2))
-        assert await town.inboxes["node1"].holds(1) == [("node0", ResignWanted(2))]
+        sender.send("node1", ResignRequest(2))
+        assert await town.inboxes["node1"].holds(1) == [("node0", ResignRequest(2))]
 
 
 async def test_a_peer_that_left_is_neither_sent_to_nor_heard(town: Town) -> None:
     async with town.mesh("node0") as stays, town.mesh("node1") as left:
         stays.set_members({name: member for name, member in town.members.items() if name != "node1"})
         assert set(stays.peers) == {"node2"}
-        stays.send("node1", ResignWanted(1))
-        left.send("node0", ResignWanted(2))
+        stays.send("node1", ResignRequest(1))
+        left.send("node0", ResignRequest(2))
         await until(lambda: "does not take this node for a member" in left.unreachable.get("node0", ""))
         stays.set_members(town.members)
-        left.send("node0", ResignWanted(3))
-        assert await town.inboxes["node0"].holds(1) == [("node1", ResignWanted(3))]
+        left.send("node0", ResignRequest(3))
+        assert await town.inboxes["node0"].holds(1) == [("node1", ResignRequest(3))]
     assert town.inboxes["node1"].messages == []
 
 
@@ -241,7 +241,7 @@ async def test_a_revoked_node_is_told_so_and_nothing_else(town: Town) -> None:
     found = revoke(town.authority, [revoked.serial], ours.trust.lists[0])
     ours.rely_on(ours.trust.newer(found.der), town.folder / "trust.pem")
     async with town.mesh("node0", ours) as sender, town.mesh("node1", revoked):
-        for message in (ResignWanted(1), Revocations(found.der), ResignWanted(2)):
+        for message in (ResignRequest(1), Revocations(found.der), ResignRequest(2)):
             sender.send("node1", message)
         assert await town.inboxes["node1"].holds(1) == [("node0", Revocations(found.der))]
         await until(lambda: sender.lost["node1"] == 3)

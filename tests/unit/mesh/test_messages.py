@@ -14,7 +14,7 @@ from appliance.words import fields, messages
 from appliance.words.entries import read_entry
 from appliance.words.errors import RemoteError
 from appliance.words.fields import wire_tag
-from appliance.words.requests import Decide, Demanded, Request, StartStudy, Steer
+from appliance.words.requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
 from tests.vectors.make_messages import FILE, MESSAGES, Message, name_of
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
@@ -38,8 +38,8 @@ def test_golden_vectors(family: str, message: Message) -> None:
 def test_each_message_has_a_vector() -> None:
     listed = {name for family in VECTORS.values() for name in family}
     kinds = {wire_tag(kind) for kind in fields.Message.__subclasses__()} - {"Asked"}
-    asked = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), Demanded)}
-    committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, Decide, Steer)}
+    asked = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
+    committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
     assert listed == kinds | asked | committed | {"GlobalModel", "LockedSum", "Demanded", "Part", "ProtocolUpgrade"}
 
 

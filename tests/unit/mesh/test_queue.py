@@ -2,7 +2,7 @@
 
 import asyncio
 
-from appliance.mesh.queue import Parcel, SendQueue
+from appliance.mesh.queue import OutboundMessage, SendQueue
 from appliance.words.ids import Monotonic
 from appliance.words.throttle import Throttle
 
@@ -10,11 +10,11 @@ from appliance.words.throttle import Throttle
 async def test_an_overflow_drops_the_oldest_and_counts() -> None:
     queue = SendQueue(10)
     for message in (b"1111", b"2222", b"3333"):
-        queue.put(Parcel({}, (message[:1], message[1:])))
+        queue.put(OutboundMessage({}, (message[:1], message[1:])))
     assert queue.dropped == 1
     assert [(await queue.get()).parts, (await queue.get()).parts] == [(b"2", b"222"), (b"3", b"333")]
-    queue.put(Parcel({}, (b"x" * 10,)))
-    queue.put(Parcel({}, (b"y" * 11,)))
+    queue.put(OutboundMessage({}, (b"x" * 10,)))
+    queue.put(OutboundMessage({}, (b"y" * 11,)))
     assert queue.dropped == 2
     assert (await queue.get()).parts == (b"x" * 10,)
 
@@ -22,7 +22,7 @@ async def test_an_overflow_drops_the_oldest_and_counts() -> None:
 async def test_drained_waits_until_the_last_message_is_dealt_with() -> None:
     queue = SendQueue(10)
     await queue.drained()
-    queue.put(Parcel({}, (b"1",)))
+    queue.put(OutboundMessage({}, (b"1",)))
     assert (await queue.get()).parts == (b"1",)
     waiter = asyncio.create_task(queue.drained())
     await asyncio.sleep(0)
@@ -30,7 +30,7 @@ async def test_drained_waits_until_the_last_message_is_dealt_with() -> None:
     taker = asyncio.create_task(queue.get())
     async with asyncio.timeout(5):
         await waiter
-    queue.put(Parcel({}, (b"2",)))
+    queue.put(OutboundMessage({}, (b"2",)))
     assert (await taker).parts == (b"2",)
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.mesh.rates import PATIENCE_S, REFUSED_S, Allowance, Limits, TokenBucket, Turnstile, limits_of
+from appliance.mesh.rates import PATIENCE_S, REFUSED_S, KeyedRateLimiter, Limits, PeerQuota, TokenBucket, limits_of
 from appliance.words.ids import Monotonic
 
 LIMITS = Limits(messages_per_s=10.0, messages_at_once=20.0, bytes_per_s=1000.0, bytes_at_once=5000.0)
@@ -37,15 +37,15 @@ def test_who_waits_as_told_never_gets_more_than_burst_and_rate(spendings: list[t
 
 
 def test_messages_and_bytes_are_both_counted() -> None:
-    allowance = Allowance(LIMITS, at(0))
+    allowance = PeerQuota(LIMITS, at(0))
     assert [allowance.spend(1, at(0)) for _ in range(20)] == [0.0] * 20
     assert allowance.spend(1, at(0)) == pytest.approx(0.1)
-    allowance = Allowance(LIMITS, at(0))
+    allowance = PeerQuota(LIMITS, at(0))
     assert allowance.spend(6000, at(0)) == pytest.approx(1.0)
 
 
 def test_who_goes_on_is_refused_for_a_while_and_then_heard_again() -> None:
-    allowance, now, wait_s = Allowance(LIMITS, at(0)), 0.0, 0.0
+    allowance, now, wait_s = PeerQuota(LIMITS, at(0)), 0.0, 0.0
     while not allowance.refused_s(at(now)):
         now += wait_s
         assert now < 60
@@ -58,7 +58,7 @@ def test_who_goes_on_is_refused_for_a_while_and_then_heard_again() -> None:
 
 def test_a_great_burst_is_no_flood() -> None:
     """One message over all that may come at once is waited for, and forgiven, though the peer owed for long."""
-    allowance, now = Allowance(LIMITS, at(0)), 0.0
+    allowance, now = PeerQuota(LIMITS, at(0)), 0.0
     for _ in range(3):
         now += allowance.spend(18_000, at(now))
         now += 10.0
@@ -70,7 +70,7 @@ def test_a_great_burst_is_no_flood() -> None:
 @pytest.mark.parametrize("model", [1_600_000, 60 * MIB])
 def test_an_honest_round_never_waits(members: int, model: int) -> None:
     """All that one peer may have to send in a round at once: models for or of all, its own two, and small talk."""
-    allowance = Allowance(limits_of(members, 64 * MIB), at(0))
+    allowance = PeerQuota(limits_of(members, 64 * MIB), at(0))
     for round_ in range(60):
         now = at(round_ * max(1.0, model * (members + 2) / (64 * MIB)))  # as fast as half a gigabit a second allows
         for _ in range(members + 2):
@@ -80,14 +80,14 @@ def test_an_honest_round_never_waits(members: int, model: int) -> None:
 
 
 def test_small_limits_leave_room_for_quick_rounds_too() -> None:
-    allowance = Allowance(limits_of(5, 2 * MIB), at(0))
+    allowance = PeerQuota(limits_of(5, 2 * MIB), at(0))
     for second in range(60):
         for _ in range(7):
             assert allowance.spend(2 * MIB, at(second)) == 0.0
 
 
 def test_a_turnstile_lets_each_source_through_at_its_own_rate() -> None:
-    turnstile = Turnstile(1.0, 3.0)
+    turnstile = KeyedRateLimiter(1.0, 3.0)
     assert [turnstile.admits("a", at(0)) for _ in range(4)] == [True, True, True, False]
     assert turnstile.admits("b", at(0))
     assert not turnstile.admits("a", at(0.9))
@@ -95,7 +95,7 @@ def test_a_turnstile_lets_each_source_through_at_its_own_rate() -> None:
 
 
 def test_a_turnstile_forgets_who_was_away_longest() -> None:
-    turnstile = Turnstile(0.001, 1.0)
+    turnstile = KeyedRateLimiter(0.001, 1.0)
     for number in range(5000):
         assert turnstile.admits(number, at(0))
     assert turnstile.admits(0, at(1))

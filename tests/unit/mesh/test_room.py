@@ -3,18 +3,18 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.mesh.room import Room
+from appliance.mesh.room import EvictingSet
 
 
 def test_the_oldest_of_a_full_group_gives_way() -> None:
-    room: Room[str] = Room(per_group=2)
+    room: EvictingSet[str] = EvictingSet(per_group=2)
     assert room.enter("a1", "a") == room.enter("b1", "b") == room.enter("a2", "a") == []
     assert room.enter("a3", "a") == ["a1"]
     assert list(room) == ["b1", "a2", "a3"]
 
 
 def test_the_oldest_of_all_gives_way_when_the_room_is_full() -> None:
-    room: Room[str] = Room(per_group=2, total=3)
+    room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("a1", "b1", "a2"):
         room.enter(name, name[0])
     assert room.enter("c1", "c") == ["a1"]
@@ -22,7 +22,7 @@ def test_the_oldest_of_all_gives_way_when_the_room_is_full() -> None:
 
 
 def test_a_full_group_costs_no_other_group_a_place() -> None:
-    room: Room[str] = Room(per_group=2, total=3)
+    room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("b1", "a1", "a2"):
         room.enter(name, name[0])
     assert room.enter("a3", "a") == ["a1"]
@@ -30,7 +30,7 @@ def test_a_full_group_costs_no_other_group_a_place() -> None:
 
 
 def test_sizes_count_and_a_guest_as_large_as_the_room_has_it_to_itself() -> None:
-    room: Room[str] = Room(per_group=10)
+    room: EvictingSet[str] = EvictingSet(per_group=10)
     room.enter("first", "a", 4)
     room.enter("second", "a", 4)
     assert room.enter("third", "a", 5) == ["first"]
@@ -39,7 +39,7 @@ def test_sizes_count_and_a_guest_as_large_as_the_room_has_it_to_itself() -> None
 
 
 def test_who_leaves_twice_or_enters_again_counts_once() -> None:
-    room: Room[str] = Room(per_group=2)
+    room: EvictingSet[str] = EvictingSet(per_group=2)
     room.enter("a1", "a")
     room.enter("a1", "a")
     room.enter("a2", "a")
@@ -57,7 +57,7 @@ def test_who_leaves_twice_or_enters_again_counts_once() -> None:
 def test_bounds_hold_and_nobody_is_shown_out_before_an_older_one(
     visits: list[tuple[int, int, int, bool]], per_group: int | None, total: int | None
 ) -> None:
-    room: Room[int] = Room(per_group=per_group, total=total)
+    room: EvictingSet[int] = EvictingSet(per_group=per_group, total=total)
     inside: dict[int, tuple[int, int]] = {}
     for guest, group, size, goes in visits:
         if goes:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.mesh.seen import Seen
+from appliance.mesh.seen import DedupCache
 
 
 def identifier(number: int) -> bytes:
@@ -11,7 +11,7 @@ def identifier(number: int) -> bytes:
 
 
 def test_an_id_is_first_once_whoever_delivers_it() -> None:
-    seen = Seen(10)
+    seen = DedupCache(10)
     assert seen.first("node1", identifier(1))
     assert not seen.first("node1", identifier(1))
     assert not seen.first("node2", identifier(1))
@@ -19,7 +19,7 @@ def test_an_id_is_first_once_whoever_delivers_it() -> None:
 
 
 def test_the_oldest_is_forgotten() -> None:
-    seen = Seen(10)
+    seen = DedupCache(10)
     for number in range(11):
         assert seen.first("node1", identifier(number))
     assert len(seen) == 10
@@ -28,7 +28,7 @@ def test_the_oldest_is_forgotten() -> None:
 
 
 def test_a_flood_flushes_only_the_ids_of_who_floods() -> None:
-    seen = Seen(100)
+    seen = DedupCache(100)
     for number in range(20):
         seen.first("node1", identifier(number))
     for number in range(1000, 11_000):
@@ -38,7 +38,7 @@ def test_a_flood_flushes_only_the_ids_of_who_floods() -> None:
 
 
 def test_who_delivers_others_ids_first_cannot_have_them_forgotten() -> None:
-    seen = Seen(100)
+    seen = DedupCache(100)
     assert seen.first("hostile", identifier(7))
     assert not seen.first("node1", identifier(7))
     for number in range(1000, 2000):
@@ -48,7 +48,7 @@ def test_who_delivers_others_ids_first_cannot_have_them_forgotten() -> None:
 
 @given(deliveries=st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 40))), capacity=st.integers(1, 20))
 def test_memory_is_bounded_and_nothing_new_is_taken_for_old(deliveries: list[tuple[str, int]], capacity: int) -> None:
-    seen = Seen(capacity)
+    seen = DedupCache(capacity)
     delivered = set()
     for peer, number in deliveries:
         is_first = seen.first(peer, identifier(number))

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Collection
 import pytest
 
 from appliance.mesh import ways
-from appliance.mesh.held import HeldConnection
+from appliance.mesh.held import BufferedConnection
 from appliance.mesh.mesh import HttpMesh
 from appliance.mesh.pki.identity import PASS
-from appliance.words.messages import ResignWanted, SnapshotReply
+from appliance.words.messages import ResignRequest, SnapshotReply
 from appliance.words.settings import Member
 from tests.ports import free_ports
 from tests.unit.mesh.test_lanes import Consensus, lanes
@@ -39,11 +39,11 @@ async def test_a_closed_site_is_asked_to_dial(town: Town) -> None:
         await until(lambda: lanes(open_one, "node1") == 2)
         assert open_one.ways == {"node1": "it dials us", "node2": "direct"}
         assert closed.ways == {"node0": "direct", "node2": "direct"}
-        for message in (ResignWanted(1), LARGE):
+        for message in (ResignRequest(1), LARGE):
             open_one.send("node1", message)
             closed.send("node0", message)
-        assert await town.inboxes["node1"].holds(2) == [("node0", ResignWanted(1)), ("node0", LARGE)]
-        assert await town.inboxes["node0"].holds(2) == [("node1", ResignWanted(1)), ("node1", LARGE)]
+        assert await town.inboxes["node1"].holds(2) == [("node0", ResignRequest(1)), ("node0", LARGE)]
+        assert await town.inboxes["node0"].holds(2) == [("node1", ResignRequest(1)), ("node1", LARGE)]
         assert not open_one.unreachable
 
 
@@ -97,7 +97,7 @@ async def test_a_ticket_that_is_wrong_or_comes_twice_ends_its_connection(
         return wires[-1]
 
     async with town.mesh("node0") as node:
-        answer: asyncio.Future[HeldConnection] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
         node.lanes.ways._wanted[bytes(16)] = "node1", answer
         node.lanes.ways._wanted[b"of another peer."] = "node2", asyncio.get_running_loop().create_future()
         for wrong in (b"x" * 16, b"of another peer."):

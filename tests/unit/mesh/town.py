@@ -11,7 +11,7 @@ from appliance.mesh.pki.authority import Authority
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.server import Wants
 from appliance.words.errors import RemoteError
-from appliance.words.messages import MeshMessage, ResignWanted
+from appliance.words.messages import MeshMessage, ResignRequest
 from appliance.words.settings import Member
 from tests.ports import free_ports
 from tests.unit.mesh.pki.identities import write_identity
@@ -28,7 +28,7 @@ class Inbox:
         self._changed = asyncio.Event()
 
     def __call__(self, peer: str, message: MeshMessage) -> None:
-        if message == ResignWanted(999):
+        if message == ResignRequest(999):
             raise RemoteError("the test refuses this one")
         self.messages.append((peer, message))
         self._changed.set()

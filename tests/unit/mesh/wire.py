@@ -7,7 +7,7 @@ import ssl
 import pytest
 
 from appliance.words.fields import wire_tag
-from appliance.words.messages import MeshMessage, ResignWanted
+from appliance.words.messages import MeshMessage, ResignRequest
 from tests.unit.mesh.town import BOUND_S, Town
 
 ELSEWHERE = "127.0.0.2"
@@ -58,7 +58,7 @@ class Wire:
 
 
 def request(
-    body: bytes, length: int | None = None, path: str = "/v1/messages", kind: type[MeshMessage] = ResignWanted
+    body: bytes, length: int | None = None, path: str = "/v1/messages", kind: type[MeshMessage] = ResignRequest
 ) -> bytes:
     """Return a request with this body, whatever length and type it is said to have."""
     stated = len(body) if length is None else length

@@ -11,11 +11,17 @@ from appliance.node.core import NodeCore
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Made, Phase
+from appliance.rounds.collected import AggregationResult, AggregatorPhase
 from appliance.words.ids import Digest, Monotonic, NodeName, Round
-from appliance.words.messages import Announcement, LeaderStatement, Opening, Proposed, SealedTerms
+from appliance.words.messages import (
+    LeaderKeyAnnouncement,
+    LeaderStatement,
+    ModelProposal,
+    RoundAnnouncement,
+    SealingParameters,
+)
 from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, Committed, Decide, StartStudy
+from appliance.words.requests import Change, CommittedChange, SetApproval, StartStudy
 from appliance.words.settings import Aggregation, Consensus, Models, Rounds
 from appliance.words.studies import Study
 from tests.unit.rounds.entries import FIRST, model
@@ -55,7 +61,7 @@ def new_core(
     )
     if study is not None:
         core.entries_committed([ask(StartStudy(study, FIRST), "node0")], START)
-        approval = Decide(study.name, study.digest, approves=True)
+        approval = SetApproval(study.name, study.digest, approves=True)
         core.entries_committed([ask(approval, f"node{index}") for index in range(1, members)], START)
     return core
 
@@ -65,7 +71,7 @@ _numbers = itertools.count()
 
 def ask(change: Change, by: NodeName = "node1") -> Entry:
     """Return the entry that commits what a node asks for."""
-    return Entry(1, 1, "data", msgspec.msgpack.encode(Committed(next(_numbers).to_bytes(16), by, 0.0, change)))
+    return Entry(1, 1, "data", msgspec.msgpack.encode(CommittedChange(next(_numbers).to_bytes(16), by, 0.0, change)))
 
 
 def first_entry(term: int) -> Entry:
@@ -109,8 +115,8 @@ def at(seconds: float) -> Monotonic:
 def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
     """Return what the leader of a term says in its round 1: its key, the opening, and a proposed model."""
     return [
-        Announcement("c", leader, term, bytes(32), bytes(256)),
-        Opening(
+        LeaderKeyAnnouncement("c", leader, term, bytes(32), bytes(256)),
+        RoundAnnouncement(
             "c",
             leader,
             term,
@@ -123,9 +129,9 @@ def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
             3,
             2,
             8.0,
-            SealedTerms(bytes(256), deliver=True, encoding="float32"),
+            SealingParameters(bytes(256), deliver=True, encoding="float32"),
         ),
-        Proposed("c", leader, term, 1, 1, model(1).digest),
+        ModelProposal("c", leader, term, 1, 1, model(1).digest),
     ]
 
 
@@ -136,13 +142,13 @@ def leading_from(core: NodeCore, newest: int, judged: Metrics | None = None) -> 
         core.entries_committed([commit(model(round_, judged=judged))], START)
     lead(core, 2)
     core.aggregator.key_ready(2, bytes(32), bytes(256), START)
-    assert core.aggregator.phase is Phase.COLLECTING
+    assert core.aggregator.phase is AggregatorPhase.COLLECTING
 
 
 def close_round(core: NodeCore, accuracy: float, proposed: GlobalModel = DROPPED) -> list[do.Action]:
     """Have the leader of term 2 aggregate round 3; its base is found to have this accuracy."""
     core.aggregator.take(sealed.TokenKeyMade(bytes(256)), START, of=(2, 3))
     core.aggregator.take(OpenedUpdate(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
-    made = Made(proposed.digest, Metrics(accuracy, 1.0, 10))
+    made = AggregationResult(proposed.digest, Metrics(accuracy, 1.0, 10))
     core.model_stored(made.digest, START)
     return list(core.aggregator.aggregated(2, 3, made, START))

@@ -5,18 +5,18 @@ import pytest
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
 from appliance.rounds import actions as do
-from appliance.rounds.step import Step
+from appliance.rounds.step import ParticipantPhase
 from appliance.words.ids import Monotonic
-from appliance.words.messages import Announcement, Opening, Participation, SealedTerms
-from appliance.words.requests import Decide, StartStudy
+from appliance.words.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
+from appliance.words.requests import SetApproval, StartStudy
 from tests.unit.node.cores import START, STUDY, ask, commit, follow, lead, new_core, opened
 from tests.unit.rounds.entries import FIRST, model
 
-APPROVED, REFUSED = (Decide(STUDY.name, STUDY.digest, approves) for approves in (True, False))
+APPROVED, REFUSED = (SetApproval(STUDY.name, STUDY.digest, approves) for approves in (True, False))
 ABSENT = Participation(term=1, round=1, absence="approval")
 
 
-def _core(*decisions: Decide, accepts_all: bool = False) -> NodeCore:
+def _core(*decisions: SetApproval, accepts_all: bool = False) -> NodeCore:
     """Return the core of node0, which follows node1; its operator has decided like this."""
     core = new_core(study=None, stored=frozenset({FIRST.digest}), accepts_all=accepts_all)
     follow(core)
@@ -26,9 +26,9 @@ def _core(*decisions: Decide, accepts_all: bool = False) -> NodeCore:
 
 
 def _open(core: NodeCore) -> list[do.Action]:
-    core.leader_said(Announcement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
-    sealed = SealedTerms(bytes(256), deliver=True, encoding="float32")
-    opening = Opening("c", "node1", 1, 1, 0, FIRST.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed)
+    core.leader_said(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
+    sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
+    opening = RoundAnnouncement("c", "node1", 1, 1, 0, FIRST.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed)
     return core.leader_said(opening, START, with_body=False)
 
 
@@ -37,12 +37,12 @@ def _trains(actions: list[do.Action]) -> bool:
 
 
 @pytest.mark.parametrize(("decisions", "has"), [([], "has not approved"), ([APPROVED, REFUSED], "has refused")])
-def test_it_takes_no_part_and_says_why(decisions: list[Decide], has: str) -> None:
+def test_it_takes_no_part_and_says_why(decisions: list[SetApproval], has: str) -> None:
     core = _core(*decisions)
     actions = _open(core)
-    assert do.Tell("node1", ABSENT) in actions
-    assert not any(isinstance(action, do.Train | sealed.AskToken) for action in actions)
-    assert core.participant.step is Step.EXCLUDED
+    assert do.SendToLeader("node1", ABSENT) in actions
+    assert not any(isinstance(action, do.Train | sealed.RequestToken) for action in actions)
+    assert core.participant.step is ParticipantPhase.EXCLUDED
     assert core.participant.waiting.reason.startswith(f"not taking part: this site {has} the study digits")
 
 
@@ -65,7 +65,7 @@ def test_it_learns_from_a_snapshot_too_what_was_decided() -> None:
     core = new_core(study=None, stored=frozenset({FIRST.digest}))
     core.restore(_core(REFUSED).snapshot(), START)
     follow(core)
-    assert do.Tell("node1", ABSENT) in _open(core)
+    assert do.SendToLeader("node1", ABSENT) in _open(core)
 
 
 def test_it_leads_all_the_same() -> None:
@@ -78,8 +78,8 @@ def test_it_leads_all_the_same() -> None:
 # --- the policy "all" -------------------------------------------------------------------------------------------------
 
 
-def _asked(core: NodeCore, now: Monotonic = START) -> list[do.Ask]:
-    return [action for action in core.tick(now) if isinstance(action, do.Ask)]
+def _asked(core: NodeCore, now: Monotonic = START) -> list[do.SubmitRequest]:
+    return [action for action in core.tick(now) if isinstance(action, do.SubmitRequest)]
 
 
 def test_a_site_that_accepts_all_asks_the_leader_to_commit_its_approval() -> None:

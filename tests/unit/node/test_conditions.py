@@ -7,26 +7,26 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.node.conditions import REPORT_EVERY_S, Conditions, is_service
+from appliance.node.conditions import REPORT_EVERY_S, PeerReports, is_service
 from appliance.operator.views import MembersView
 from appliance.site.client import INSTALLED
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic
-from appliance.words.messages import Condition, decode_mesh, encode
+from appliance.words.messages import NodeReport, decode_mesh, encode
 from appliance.words.settings import Member
 
 NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
 PLACES = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c": Member("10.0.0.3")})
 
 
-def condition(**changes: object) -> Condition:
+def condition(**changes: object) -> NodeReport:
     """Return what a node whose clock is right tells."""
-    made = Condition("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
+    made = NodeReport("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
     return msgspec.structs.replace(made, **changes)
 
 
 def test_what_is_known_of_each_machine() -> None:
-    conditions = Conditions()
+    conditions = PeerReports()
     conditions.take("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
     views = conditions.views("a", condition(), PLACES)
     assert {name: (view.address, view.version) for name, view in views.items()} == {
@@ -38,7 +38,7 @@ def test_what_is_known_of_each_machine() -> None:
 
 
 def test_a_message_that_waited_makes_no_clock_wrong() -> None:
-    conditions = Conditions()
+    conditions = PeerReports()
     for delay_s in (0, 300):
         conditions.take("b", condition(), NOW + timedelta(seconds=delay_s))
         assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == 0.0
@@ -47,7 +47,7 @@ def test_a_message_that_waited_makes_no_clock_wrong() -> None:
 
 
 def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
-    conditions, peers = Conditions(), ("b", "c")
+    conditions, peers = PeerReports(), ("b", "c")
 
     def told(seconds: float, *came: str, **changes: object) -> tuple[str, ...]:
         return tuple(conditions.audience(condition(**changes), peers, came, Monotonic(seconds)))
@@ -61,7 +61,7 @@ def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
 
 
 def test_who_has_left_is_forgotten() -> None:
-    conditions = Conditions()
+    conditions = PeerReports()
     conditions.take("gone", condition(), NOW)
     conditions.audience(condition(), ["b"], [], Monotonic(0.0))
     assert "gone" not in conditions.views("a", condition(), PLACES)

@@ -7,9 +7,9 @@ from appliance.exchange.sealed import actions as sealed
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Phase
+from appliance.rounds.collected import AggregatorPhase
 from appliance.rounds.giving import FinishedUpdate
-from appliance.rounds.step import Step
+from appliance.rounds.step import ParticipantPhase
 from appliance.words.errors import StateError
 from appliance.words.ids import Digest, Monotonic, NodeName
 from appliance.words.messages import Participation
@@ -39,7 +39,10 @@ def test_the_first_entry_of_another_term_makes_no_aggregator() -> None:
 
 
 def test_a_leader_knows_the_head_and_whether_its_bytes_are_here() -> None:
-    for stored, phase in ((frozenset({model(0).digest}), Phase.COLLECTING), (frozenset[Digest](), Phase.PREPARING)):
+    for stored, phase in (
+        (frozenset({model(0).digest}), AggregatorPhase.COLLECTING),
+        (frozenset[Digest](), AggregatorPhase.PREPARING),
+    ):
         core = new_core(stored=stored)
         core.role_changed(Role.LEADER, 1, "node0", START)
         core.entries_committed([commit(model(0)), first_entry(1)], START)
@@ -71,7 +74,7 @@ def test_statements_of_another_leader_or_term_are_ignored(leader: NodeName, term
     follow(core, "node1", 3)
     for statement in statements(leader, term):
         assert core.leader_said(statement, START, with_body=True) == []
-    assert core.participant.step is Step.NO_LEADER
+    assert core.participant.step is ParticipantPhase.NO_LEADER
     assert core.participant.opening is None
 
 
@@ -90,11 +93,11 @@ def test_the_leader_is_followed() -> None:
     assert core.leader_said(announcement, START, with_body=False) == []
     assert core.leader_said(opening, START, with_body=False) == [
         do.Train(1, model(0).digest, "digits", "train"),
-        do.Tell("node1", Participation(3, 1)),
-        sealed.AskToken("node1", 3, 1, bytes(256)),
+        do.SendToLeader("node1", Participation(3, 1)),
+        sealed.RequestToken("node1", 3, 1, bytes(256)),
     ]
     [answer] = core.leader_said(proposed, START, with_body=False)
-    assert isinstance(answer, do.Tell)
+    assert isinstance(answer, do.SendToLeader)
     assert answer.to == "node1"
 
 
@@ -110,11 +113,11 @@ def test_what_the_leader_said_does_not_keep_a_removed_node_waiting() -> None:
     announcement, opening, _ = statements("node1", 3)
     core.leader_said(announcement, START, with_body=False)
     core.leader_said(opening, START, with_body=False)
-    core.participant.take(sealed.TokenHere(bytes(256)), START)
+    core.participant.take(sealed.TokenReceived(bytes(256)), START)
     core.participant.trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     assert core.participant.waiting.reason.startswith("waiting for the leader's receipt")
     core.members_changed(frozenset({"node1", "node2"}), START, is_member=False)
-    assert core.participant.step is Step.NO_LEADER
+    assert core.participant.step is ParticipantPhase.NO_LEADER
     assert core.tick(Monotonic(START + 1000.0)) == []
 
 
@@ -127,18 +130,18 @@ def test_a_snapshot_too_says_under_which_key_the_updates_counted() -> None:
     source.entries_committed(
         [commit(model(0)), commit(model(1, key_id=b"one")), commit(model(2, key_id=b"two"))], START
     )
-    for kept_round, forgotten in ((1, do.Forget(bytes(16), b"one")), (2, do.Forget(bytes(16), b"two"))):
+    for kept_round, forgotten in ((1, do.DiscardUpdate(bytes(16), b"one")), (2, do.DiscardUpdate(bytes(16), b"two"))):
         core = new_core()
         core.participant.trained(FinishedUpdate(bytes(16), "digits", kept_round, model(kept_round - 1).digest), START)
         actions = core.restore(source.snapshot(), START)
-        assert [action for action in actions if isinstance(action, do.Forget)] == [forgotten]
+        assert [action for action in actions if isinstance(action, do.DiscardUpdate)] == [forgotten]
 
 
 def test_a_second_model_for_a_round_is_left_out_and_said() -> None:
     core = new_core()
     core.entries_committed([commit(model(0)), commit(model(1))], START)
     [note] = core.entries_committed([commit(model(1, "other", term=2), 2)], START)
-    assert isinstance(note, do.Note)
+    assert isinstance(note, do.LogMessage)
     assert "round 1 does not follow: left out" in note.text
     assert core.lineage.head == model(1)
 
@@ -158,7 +161,7 @@ def test_both_sides_learn_of_a_commit() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     core.participant.trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     actions = core.entries_committed([commit(model(0)), commit(model(1, key_id=b"key"))], START)
-    assert do.Forget(bytes(16), b"key") in actions
+    assert do.DiscardUpdate(bytes(16), b"key") in actions
 
 
 def test_a_snapshot_of_another_version_ends_the_node_with_a_sentence() -> None:
@@ -201,12 +204,12 @@ def test_a_cluster_of_one_leads_on_for_another_period() -> None:
     core.role_changed(Role.LEADER, 1, "node0", START)
     core.entries_committed([commit(model(0)), first_entry(1)], START)
     core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    assert core.aggregator.phase is Phase.COLLECTING
+    assert core.aggregator.phase is AggregatorPhase.COLLECTING
     assert do.HandOver() in core.tick(at(40.0))
     assert do.MakeLeaderKey(1) in core.hand_over_declined(at(40.0))
     core.aggregator.key_ready(1, b"\x01" * 32, bytes(256), at(40.1))
     actions = core.tick(at(45.0))
-    assert core.aggregator.phase is Phase.COLLECTING
+    assert core.aggregator.phase is AggregatorPhase.COLLECTING
     assert do.HandOver() not in actions
     assert core.period_left_s(at(45.0)) == 35.0
     assert do.HandOver() in core.tick(at(80.0))

@@ -11,7 +11,7 @@ import pytest
 from appliance.mesh.pki.authority import NODE_LIFETIME, Authority
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.node.credentials import LOOK_EVERY_S, SAY_EVERY_S, Credentials
 from appliance.words.errors import OperatorError, RemoteError, StateError
 from appliance.words.ids import Monotonic
@@ -19,7 +19,7 @@ from appliance.words.settings import Identity
 from tests.unit.mesh.pki.identities import write_identity
 
 AUTHORITY = Authority.create("c")
-[FIRST] = Trust.of(AUTHORITY).lists
+[FIRST] = TrustStore.of(AUTHORITY).lists
 
 
 class Bench:

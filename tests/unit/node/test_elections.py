@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.node.elections import KEPT, Elections
+from appliance.node.elections import MAX_ELECTIONS, Elections
 
 
 def _seen(elections: Elections) -> list[tuple[object, ...]]:
@@ -50,10 +50,10 @@ def test_the_same_leader_again_is_no_change() -> None:
 
 def test_only_the_last_thousand_stay() -> None:
     elections = Elections("node0")
-    for term in range(KEPT):
+    for term in range(MAX_ELECTIONS):
         elections.observe("candidate" if term % 2 == 0 else "follower", term, None, float(term))
-    elections.observe("leader", KEPT, "node0", 0.5)
+    elections.observe("leader", MAX_ELECTIONS, "node0", 0.5)
     seen = _seen(elections)
-    assert len(seen) == KEPT
+    assert len(seen) == MAX_ELECTIONS
     assert seen[0][1] == 1
     assert seen[-1][4] == "leader"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from appliance.node.errands import Errands
+from appliance.node.errands import Executor
 from appliance.node.worker import WorkerThread
 from appliance.words.clock import system_clock
 from appliance.words.errors import ApplianceError, RemoteError, StateError
@@ -15,10 +15,10 @@ from tests.unit.consensus.loopback import until
 
 
 @pytest.fixture
-async def errands() -> AsyncIterator[Errands]:
+async def errands() -> AsyncIterator[Executor]:
     """Errands with an aggregator's thread, ended with the test."""
     worker = WorkerThread("aggregator")
-    made = Errands(worker, system_clock)
+    made = Executor(worker, system_clock)
     yield made
     await made.close()
     assert await worker.close(20.0)
@@ -39,7 +39,7 @@ def _bug(_: object) -> None:
     raise KeyError("a bug")
 
 
-async def test_results_come_back(errands: Errands) -> None:
+async def test_results_come_back(errands: Executor) -> None:
     told: list[str] = []
     errands.aside(lambda: "aside", told.append)
     errands.on_aggregator(lambda: "aggregator", told.append)
@@ -47,14 +47,14 @@ async def test_results_come_back(errands: Errands) -> None:
     assert sorted(told) == ["aggregator", "aside"]
 
 
-async def test_a_failure_without_an_owner_is_a_fault_of_its_area(errands: Errands) -> None:
+async def test_a_failure_without_an_owner_is_a_fault_of_its_area(errands: Executor) -> None:
     errands.aside(_fail, _bug)
     errands.on_aggregator(_fail, _bug)
     await until(lambda: len(errands.faults) == 2)
     assert errands.faults == dict.fromkeys(("state", "aggregation"), "it does not work")
 
 
-async def test_a_failing_disk_is_one_fault_whatever_it_was_used_for(errands: Errands) -> None:
+async def test_a_failing_disk_is_one_fault_whatever_it_was_used_for(errands: Executor) -> None:
     for area in ("aggregation", "mesh", "state"):
         errands.failed(area, StateError("disk full"))
     errands.failed("training", StateError("the update can't be kept"))
@@ -63,7 +63,7 @@ async def test_a_failing_disk_is_one_fault_whatever_it_was_used_for(errands: Err
     assert errands.faults == {"state": "disk full", **own}
 
 
-async def test_a_peer_can_not_fill_the_log(errands: Errands, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_peer_can_not_fill_the_log(errands: Executor, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(100):
         errands.envelope_failed("node1", RemoteError("it is cut"))
     errands.envelope_failed("node2", RemoteError("it is cut"))
@@ -74,7 +74,7 @@ async def test_a_peer_can_not_fill_the_log(errands: Errands, caplog: pytest.LogC
     assert errands.faults == {"mesh": "ValueError: a bug of ours"}
 
 
-async def test_a_failure_goes_to_its_owner(errands: Errands) -> None:
+async def test_a_failure_goes_to_its_owner(errands: Executor) -> None:
     failures: list[Exception] = []
     errands.aside(_fail, _bug, failures.append)
     errands.on_aggregator(_fail, _bug, failures.append)
@@ -83,7 +83,7 @@ async def test_a_failure_goes_to_its_owner(errands: Errands) -> None:
 
 
 @pytest.mark.parametrize("way", ["aside", "on_aggregator"])
-async def test_a_bug_in_what_follows_reaches_the_loops_handler(errands: Errands, way: str) -> None:
+async def test_a_bug_in_what_follows_reaches_the_loops_handler(errands: Executor, way: str) -> None:
     bugs = _handled()
     getattr(errands, way)(lambda: None, _bug)
     await until(lambda: bool(bugs))
@@ -91,14 +91,14 @@ async def test_a_bug_in_what_follows_reaches_the_loops_handler(errands: Errands,
     assert errands.faults == {}
 
 
-async def test_a_bug_in_an_owner_reaches_the_loops_handler(errands: Errands) -> None:
+async def test_a_bug_in_an_owner_reaches_the_loops_handler(errands: Executor) -> None:
     bugs = _handled()
     errands.aside(_fail, _bug, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
 
 
-async def test_a_coroutine_that_fails_reaches_the_loops_handler(errands: Errands) -> None:
+async def test_a_coroutine_that_fails_reaches_the_loops_handler(errands: Executor) -> None:
     bugs = _handled()
 
     async def propose() -> None:
@@ -109,7 +109,7 @@ async def test_a_coroutine_that_fails_reaches_the_loops_handler(errands: Errands
     assert isinstance(bugs[0]["exception"], StateError)
 
 
-async def test_a_fault_is_logged_once_and_its_end_too(errands: Errands, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_fault_is_logged_once_and_its_end_too(errands: Executor, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     for _ in range(3):
         errands.failed("training", StateError("no data"))
@@ -124,7 +124,7 @@ async def test_a_fault_is_logged_once_and_its_end_too(errands: Errands, caplog: 
 
 
 async def test_an_unexpected_failure_is_logged_with_its_trace(
-    errands: Errands, caplog: pytest.LogCaptureFixture
+    errands: Executor, caplog: pytest.LogCaptureFixture
 ) -> None:
     errands.failed("training", ValueError("shape"))
     errands.failed("state", StateError("disk full"))
@@ -133,7 +133,7 @@ async def test_an_unexpected_failure_is_logged_with_its_trace(
 
 async def test_close_ends_what_still_runs() -> None:
     worker = WorkerThread("aggregator")
-    errands, bugs, ended = Errands(worker, system_clock), _handled(), asyncio.Event()
+    errands, bugs, ended = Executor(worker, system_clock), _handled(), asyncio.Event()
     started = asyncio.Event()
 
     async def wait() -> None:

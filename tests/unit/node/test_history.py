@@ -1,11 +1,11 @@
 """What happened, for people: from the log, from memory, and from what the studies remember."""
 
-from appliance.node.history import KEPT, History
+from appliance.node.history import MAX_EVENTS, History
 from appliance.rounds.studies import StudyState
 from appliance.rounds.turns import told
 from appliance.words.ids import digest_of
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Change, Committed, Decide, StartStudy, Steer
+from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.words.studies import FirstModel, Study
 
 DIGEST = digest_of(b"first")
@@ -21,11 +21,11 @@ def test_who_did_what_in_its_order() -> None:
     history.add(50.0, "node2 leads term 3")
     changes: dict[float, Change] = {
         10.0: StartStudy(STUDY, FirstModel(DIGEST)),
-        20.0: Decide("loans", DIGEST, approves=True),
-        60.0: Steer("loans", "pause"),
+        20.0: SetApproval("loans", DIGEST, approves=True),
+        60.0: SetStudyState("loans", "pause"),
     }
     for at, change in changes.items():
-        history.add(at, told(Committed(bytes(16), "node1", at, change)))
+        history.add(at, told(CommittedChange(bytes(16), "node1", at, change)))
     first = GlobalModel("loans", 0, 0, 1, "node0", DIGEST, None, 3, 0, 0, 11.0)
     back = GlobalModel(
         *("loans", 1, 1, 1, "node0", DIGEST, DIGEST, 3, 0, 0, 55.0),
@@ -51,7 +51,7 @@ def test_who_came_and_went() -> None:
 
 def test_it_does_not_grow() -> None:
     history = History()
-    for at in range(2 * KEPT):
+    for at in range(2 * MAX_EVENTS):
         history.add(float(at), f"event {at}")
-    assert len(history.events([])) == KEPT
-    assert _texts(history)[-1] == f"event {2 * KEPT - 1}"
+    assert len(history.events([])) == MAX_EVENTS
+    assert _texts(history)[-1] == f"event {2 * MAX_EVENTS - 1}"

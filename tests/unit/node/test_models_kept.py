@@ -2,10 +2,10 @@
 
 import msgspec
 
-from appliance.rounds.collected import Phase
+from appliance.rounds.collected import AggregatorPhase
 from appliance.words.ids import Digest
 from appliance.words.models import Metrics
-from appliance.words.requests import StartStudy, Steer
+from appliance.words.requests import SetStudyState, StartStudy
 from appliance.words.settings import Models
 from appliance.words.studies import FirstModel
 from tests.unit.node.cores import START, STUDY, ask, close_round, commit, follow, leading_from, new_core, removed
@@ -61,9 +61,9 @@ def test_a_proposed_outlives_its_study_though_an_earlier_model_had_the_same_byte
     core = new_core(members=1)
     leading_from(core, 2)
     close_round(core, accuracy=0.5, proposed=model(1))
-    gone = removed(core.entries_committed([ask(Steer(STUDY.name, "delete"))], START))
+    gone = removed(core.entries_committed([ask(SetStudyState(STUDY.name, "delete"))], START))
     assert gone == {model(0).digest}
-    assert core.aggregator.phase is Phase.COMMITTING
+    assert core.aggregator.phase is AggregatorPhase.COMMITTING
     again = msgspec.structs.replace(model(3, term=2), digest=model(1).digest)
     gone = removed(core.entries_committed([commit(again, 2)], START))
     assert gone == {model(1).digest, model(2).digest}, "it is left out, and nobody needs it any more"
@@ -76,13 +76,13 @@ def test_a_study_that_was_deleted_and_started_again_keeps_its_first_model_throug
     history = [
         ask(StartStudy(STUDY, FirstModel(first))),
         commit(model(0)),
-        ask(Steer(STUDY.name, "delete")),
+        ask(SetStudyState(STUDY.name, "delete")),
         ask(again),
     ]
     core = new_core(stored=frozenset({first}), study=None)
     assert removed(core.entries_committed(history, START)) == set()
     assert first in core.stored
-    assert removed(core.entries_committed([ask(Steer("again", "delete"))], START)) == {first}
+    assert removed(core.entries_committed([ask(SetStudyState("again", "delete"))], START)) == {first}
 
 
 def test_only_the_newest_committed_models_stay() -> None:

@@ -11,10 +11,10 @@ import pytest
 from appliance.exchange.envelopes.format import SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.exchange.envelopes.padding import padded_length
 from appliance.exchange.sealed.stem import VISITS
-from appliance.node.sealed.outbound import Outbound
+from appliance.node.sealed.outbound import EnvelopeSender
 from appliance.words.errors import RemoteError
 from appliance.words.ids import NodeName
-from appliance.words.messages import HandedOn, MeshMessage, Sealed
+from appliance.words.messages import EnvelopeMessage, MeshMessage, RelayedEnvelope
 from appliance.words.settings import Delivery
 from appliance.words.studies import Study
 
@@ -41,30 +41,30 @@ class Place:
         participant = SimpleNamespace(announcement=SimpleNamespace(key_id=KEY))
         study = Study("digits", delivery=Delivery(mode=cast(Any, mode)))
         self.core = SimpleNamespace(node=node, leader=leader, participant=participant, present_study=study)
-        self.outbound = Outbound(cast(Any, self.core), cast(Any, shells), cast(Any, errands), random.Random(5))
+        self.outbound = EnvelopeSender(cast(Any, self.core), cast(Any, shells), cast(Any, errands), random.Random(5))
 
     def _send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
         self.sent.append((peer, message))
         if undelivered is not None:
             self.undelivered.append(undelivered)
 
-    async def send_update(self, sealed: Sealed, within_s: float = 0.0) -> None:
+    async def send_update(self, sealed: EnvelopeMessage, within_s: float = 0.0) -> None:
         self.outbound.send_update(within_s, sealed)
         await asyncio.gather(*self.running)
 
 
-def envelope(number: int = 0, *, key: bytes = KEY, kind: EnvelopeKind = EnvelopeKind.TO_LEADER) -> Sealed:
+def envelope(number: int = 0, *, key: bytes = KEY, kind: EnvelopeKind = EnvelopeKind.TO_LEADER) -> EnvelopeMessage:
     """Return what looks like an envelope, and is opened by nobody."""
     header = Header(kind, 3, 7, key, number.to_bytes(SALT_BYTES, "big"), b"w" * 256)
-    return Sealed(memoryview(format_header(header) + bytes(padded_length(100))))
+    return EnvelopeMessage(memoryview(format_header(header) + bytes(padded_length(100))))
 
 
 async def test_an_update_goes_to_a_relay_or_to_the_leader() -> None:
     place = Place()
     for number in range(200):
         await place.send_update(envelope(number))
-    handed_on = [peer for peer, message in place.sent if isinstance(message, HandedOn)]
-    handed_in = [peer for peer, message in place.sent if isinstance(message, Sealed)]
+    handed_on = [peer for peer, message in place.sent if isinstance(message, RelayedEnvelope)]
+    handed_in = [peer for peer, message in place.sent if isinstance(message, EnvelopeMessage)]
     assert set(handed_on) == RELAYS - {"node1"}
     assert set(handed_in) == {"node0"}
     assert len(handed_on) + len(handed_in) == 200
@@ -76,15 +76,15 @@ async def test_dead_relays_are_not_chosen() -> None:
     place.live = frozenset({"node0", "node3"})
     for number in range(50):
         await place.send_update(envelope(number))
-    assert {peer for peer, message in place.sent if isinstance(message, HandedOn)} == {"node3"}
+    assert {peer for peer, message in place.sent if isinstance(message, RelayedEnvelope)} == {"node3"}
 
 
 async def test_an_envelope_that_a_dead_relay_does_not_take_goes_another_way() -> None:
     place = Place()
     for number in range(50):
-        place.outbound.hand_on(HandedOn(envelope(number).envelope))
+        place.outbound.hand_on(RelayedEnvelope(envelope(number).envelope))
         tried: list[NodeName] = []
-        while isinstance(place.sent[-1][1], HandedOn):
+        while isinstance(place.sent[-1][1], RelayedEnvelope):
             tried.append(place.sent[-1][0])
             place.undelivered[-1]()
         assert len(set(tried)) == len(tried) <= len(RELAYS) - 1, "none is tried twice"
@@ -104,9 +104,9 @@ async def test_an_envelope_that_was_not_taken_and_has_no_leader_any_more_is_drop
 async def test_in_broadcast_the_stem_ends_with_a_broadcast() -> None:
     place = Place(mode="broadcast")
     for number in range(50):
-        place.outbound.hand_on(HandedOn(envelope(number).envelope))
+        place.outbound.hand_on(RelayedEnvelope(envelope(number).envelope))
     assert place.to_all
-    assert {type(message) for message in place.to_all} == {Sealed}
+    assert {type(message) for message in place.to_all} == {EnvelopeMessage}
 
 
 async def test_a_leader_keeps_its_own_update() -> None:
@@ -117,14 +117,14 @@ async def test_a_leader_keeps_its_own_update() -> None:
 
 async def test_what_is_handed_to_the_leader_has_arrived() -> None:
     place = Place(node="node0")
-    place.outbound.hand_on(HandedOn(envelope().envelope))
+    place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
     assert place.sent == [("node0", envelope())]
 
 
 async def test_what_is_for_another_leader_is_dropped() -> None:
     place = Place()
     await place.send_update(envelope(key=bytes(32)))
-    place.outbound.hand_on(HandedOn(envelope(key=bytes(32)).envelope))
+    place.outbound.hand_on(RelayedEnvelope(envelope(key=bytes(32)).envelope))
     place.core.participant.announcement = None
     await place.send_update(envelope())
     assert not place.sent
@@ -143,9 +143,9 @@ def test_only_envelopes_for_the_leader_are_handed_on() -> None:
     for kind in (EnvelopeKind.TO_PARTICIPANT, EnvelopeKind.PROPOSED):
         header = Header(kind, 3, 7, KEY, bytes(SALT_BYTES), b"" if kind is EnvelopeKind.PROPOSED else b"w" * 256)
         with pytest.raises(RemoteError, match="not for the leader"):
-            place.outbound.hand_on(HandedOn(memoryview(format_header(header))))
+            place.outbound.hand_on(RelayedEnvelope(memoryview(format_header(header))))
     with pytest.raises(RemoteError, match="cut short"):
-        place.outbound.hand_on(HandedOn(memoryview(b"p2pE")))
+        place.outbound.hand_on(RelayedEnvelope(memoryview(b"p2pE")))
     assert not place.sent
 
 
@@ -154,16 +154,16 @@ def test_a_request_for_a_model_is_not_handed_on() -> None:
     place = Place()
     short = envelope().envelope[: padded_length(0) + 2000]
     with pytest.raises(RemoteError, match="passes on something that is not an update"):
-        place.outbound.hand_on(HandedOn(short))
+        place.outbound.hand_on(RelayedEnvelope(short))
     assert not place.sent
 
 
 def test_one_envelope_again_and_again_is_refused() -> None:
     place = Place()
     for _ in range(VISITS):
-        place.outbound.hand_on(HandedOn(envelope().envelope))
+        place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
     with pytest.raises(RemoteError, match="again and again"):
-        place.outbound.hand_on(HandedOn(envelope().envelope))
+        place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
     assert len(place.sent) == VISITS
 
 

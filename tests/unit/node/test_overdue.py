@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from appliance.node.overdue import Overdue, forsakes_leader
+from appliance.node.overdue import StallTimer, forsakes_leader
 from appliance.operator.views import SiteView, Status
 from appliance.words.ids import Monotonic
 from appliance.words.settings import Rounds
@@ -22,7 +22,7 @@ def resting(count: int) -> Status:
 
 def overdue(*hours: Status) -> float:
     """Return what is said after so many hours, of which each was as the status says."""
-    watch, found = Overdue(Monotonic(0.0)), 0.0
+    watch, found = StallTimer(Monotonic(0.0)), 0.0
     for minute in range(60 * len(hours) + 1):
         found = watch.observe(hours[max(0, minute - 1) // 60], ROUNDS, Monotonic(60.0 * minute))
     return found

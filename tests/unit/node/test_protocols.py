@@ -7,12 +7,12 @@ from typing import Any, cast
 import pytest
 
 from appliance.node import protocols
-from appliance.node.conditions import Conditions
-from appliance.node.protocols import Protocols
+from appliance.node.conditions import PeerReports
+from appliance.node.protocols import PeerVersions
 from appliance.words import protocol
 from appliance.words.errors import OperatorError
 from appliance.words.ids import NodeName
-from appliance.words.messages import Condition
+from appliance.words.messages import NodeReport
 from appliance.words.requests import StartStudy
 from appliance.words.settings import Privacy
 from appliance.words.studies import FirstModel, Study
@@ -23,16 +23,16 @@ KEY = "privacy.epsilon = 1.0"
 STUDY = Study("s", privacy=Privacy(epsilon=1.0))
 
 
-def cluster(told: dict[NodeName, int], *silent: NodeName, committed: int = 1) -> Protocols:
+def cluster(told: dict[NodeName, int], *silent: NodeName, committed: int = 1) -> PeerVersions:
     """Return what this node knows of its peers: what some have told, and nothing of others."""
-    conditions = Conditions()
+    conditions = PeerReports()
     for peer, number in told.items():
-        conditions.take(peer, Condition("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
+        conditions.take(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
     core, mesh = (
         SimpleNamespace(studies=SimpleNamespace(protocol=committed)),
         SimpleNamespace(peers={*told, *silent}, protocols=told),
     )
-    return Protocols(cast(Any, core), cast(Any, mesh), conditions)
+    return PeerVersions(cast(Any, core), cast(Any, mesh), conditions)
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +53,7 @@ def _of_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_who_is_too_old_is_named(found: Protocols, sentence: str) -> None:
+def test_who_is_too_old_is_named(found: PeerVersions, sentence: str) -> None:
     for asked in (STUDY, StartStudy(STUDY, FirstModel("sha256:" + "0" * 64))):
         with pytest.raises(OperatorError) as refused:
             found.check(asked)

@@ -1,16 +1,16 @@
 """What stops the watchdog's pings: something that is busy, and whose count has stood still for too long."""
 
-from appliance.node.pulse import Pulse
+from appliance.node.pulse import HangDetector
 from appliance.words.ids import Monotonic
 
 
 def test_what_counts_on_moves_however_long_it_takes() -> None:
-    pulse = Pulse(10.0, Monotonic(0.0))
+    pulse = HangDetector(10.0, Monotonic(0.0))
     assert all(pulse.moves(second // 9, Monotonic(float(second))) for second in range(1000))
 
 
 def test_what_stands_still_is_told_after_its_time_and_not_before() -> None:
-    pulse = Pulse(10.0, Monotonic(0.0))
+    pulse = HangDetector(10.0, Monotonic(0.0))
     assert pulse.moves(7, Monotonic(5.0))
     assert pulse.moves(7, Monotonic(14.9))
     assert not pulse.moves(7, Monotonic(15.0))

@@ -5,9 +5,9 @@ import pytest
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Made, Phase
+from appliance.rounds.collected import AggregationResult, AggregatorPhase
 from appliance.words.errors import OperatorError
-from appliance.words.messages import Proposed
+from appliance.words.messages import ModelProposal
 from appliance.words.models import GlobalModel, Metrics
 from appliance.words.settings import Models
 from tests.unit.node.cores import START, WATCHFUL, close_round, commit, follow, leading_from, new_core, opened, removed
@@ -31,7 +31,7 @@ def test_a_rollback_that_cannot_be_is_refused_with_the_reason() -> None:
     }.items():
         with pytest.raises(OperatorError, match=why):
             core.roll_back(version, START)
-    assert do.BringBack(2, 6, model(3).digest) in core.roll_back(3, START)
+    assert do.RestoreModel(2, 6, model(3).digest) in core.roll_back(3, START)
     with pytest.raises(OperatorError, match="a rollback to version 3 is under way"):
         core.roll_back(4, START)
 
@@ -49,7 +49,7 @@ def test_rounds_go_on_from_the_model_that_came_back() -> None:
     leading_from(core, 2)
     core.roll_back(1, START)
     core.model_stored(model(1).digest, START)
-    core.aggregator.aggregated(2, 3, Made(model(1).digest), START)
+    core.aggregator.aggregated(2, 3, AggregationResult(model(1).digest), START)
     actions = core.entries_committed([commit(rollback(3, 1), 2)], START)
     assert opened(actions) == [(4, model(1).digest)]
     assert core.aggregator.rollback is None
@@ -61,12 +61,12 @@ def test_what_is_asked_for_stays_while_a_round_is_being_committed_before() -> No
     leading_from(core, 2)
     core.aggregator.take(sealed.TokenKeyMade(bytes(256)), START, of=(2, 3))
     core.aggregator.take(OpenedUpdate(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
-    assert core.aggregator.phase is Phase.AGGREGATING
+    assert core.aggregator.phase is AggregatorPhase.AGGREGATING
     core.roll_back(1, START)
     core.model_stored(model(3).digest, START)
-    core.aggregator.aggregated(2, 3, Made(model(3).digest), START)
+    core.aggregator.aggregated(2, 3, AggregationResult(model(3).digest), START)
     actions = core.entries_committed([commit(model(3, term=2), 2)], START)
-    assert do.BringBack(2, 4, model(1).digest) in actions
+    assert do.RestoreModel(2, 4, model(1).digest) in actions
     assert model(1).digest not in removed(actions)
     assert core.stored == {model(version).digest for version in (1, 2, 3)}
 
@@ -78,8 +78,8 @@ def test_an_old_model_that_this_node_said_it_holds_stays_until_it_is_decided() -
         core.model_stored(model(round_).digest, START)
         core.entries_committed([commit(model(round_))], START)
     follow(core, "node1", 1)
-    [answer] = core.leader_said(Proposed("c", "node1", 1, 4, 4, model(0).digest), START, with_body=False)
-    assert isinstance(answer, do.Tell)
+    [answer] = core.leader_said(ModelProposal("c", "node1", 1, 4, 4, model(0).digest), START, with_body=False)
+    assert isinstance(answer, do.SendToLeader)
     for round_ in (2, 3):
         core.model_stored(model(round_).digest, START)
         assert model(0).digest not in removed(core.entries_committed([commit(model(round_))], START))
@@ -92,8 +92,8 @@ def test_an_old_model_that_this_node_said_it_holds_stays_until_it_is_decided() -
 def test_the_cluster_goes_back_from_a_model_that_is_much_worse_than_the_best() -> None:
     core = new_core(members=1, study=WATCHFUL)
     leading_from(core, 2, judged=Metrics(0.9, 0.3, 10))
-    assert close_round(core, 0.5) == [do.BringBack(2, 3, model(1).digest)]
-    brought = core.aggregator.aggregated(2, 3, Made(model(1).digest), START)
+    assert close_round(core, 0.5) == [do.RestoreModel(2, 3, model(1).digest)]
+    brought = core.aggregator.aggregated(2, 3, AggregationResult(model(1).digest), START)
     [proposed] = [action.model for action in brought if isinstance(action, do.Propose)]
     assert (proposed.digest, proposed.rolled_back_to, proposed.updates) == (model(1).digest, 1, 0)
     assert proposed.judged == Metrics(0.5, 1.0, 10)

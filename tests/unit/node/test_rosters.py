@@ -6,14 +6,20 @@ from msgspec.structs import replace
 
 from appliance.node.core import NodeCore
 from appliance.raft.messages import Entry
-from appliance.rounds.actions import Note, StoreProposed, Tell
+from appliance.rounds.actions import LogMessage, SendToLeader, StoreProposed
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.studies import Studies
 from appliance.words.errors import RemoteError
 from appliance.words.ids import digest_of
-from appliance.words.locked_sums import Roster
-from appliance.words.messages import Announcement, Opening, Proposed, SealedTerms, Stored
-from appliance.words.models import LockedSum
+from appliance.words.locked_sums import Cohort
+from appliance.words.messages import (
+    LeaderKeyAnnouncement,
+    ModelProposal,
+    ModelStoredAck,
+    RoundAnnouncement,
+    SealingParameters,
+)
+from appliance.words.models import MaskedSum
 from appliance.words.settings import Delivery, Privacy
 from appliance.words.studies import Study
 from tests.unit.node.cores import START, STUDY, commit, follow, new_core
@@ -21,10 +27,10 @@ from tests.unit.rounds.entries import model
 
 FIVE = tuple(f"node{number}" for number in range(5))
 SUMMED = replace(STUDY, privacy=Privacy("sum"), delivery=Delivery())
-ROSTER = Roster("c", "node1", 1, "digits", SUMMED.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE)
+ROSTER = Cohort("c", "node1", 1, "digits", SUMMED.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE)
 SUM = digest_of(b"the locked sum")
-LOCKED = LockedSum("digits", 1, 1, "node1", model(0).digest, ROSTER.id, SUM, FIVE, FIVE, 5)
-OPENING = Opening("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
+LOCKED = MaskedSum("digits", 1, 1, "node1", model(0).digest, ROSTER.id, SUM, FIVE, FIVE, 5)
+OPENING = RoundAnnouncement("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
 
 
 def member(study: Study = SUMMED) -> NodeCore:
@@ -32,13 +38,13 @@ def member(study: Study = SUMMED) -> NodeCore:
     core = new_core(members=5, study=study)
     follow(core)
     core.entries_committed([commit(model(0, updates=0))], START)
-    core.leader_said(Announcement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
+    core.leader_said(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
     core.leader_said(OPENING, START, with_body=False)
     core.participant.trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     return core
 
 
-def lock(core: NodeCore, locked: LockedSum = LOCKED) -> None:
+def lock(core: NodeCore, locked: MaskedSum = LOCKED) -> None:
     core.entries_committed([Entry(1, 1, "data", msgspec.msgpack.encode(locked))], START)
 
 
@@ -101,7 +107,7 @@ def test_without_its_update_it_is_no_member() -> None:
 
 def test_it_sends_no_readable_update_whoever_leads() -> None:
     core = member()
-    sealed = SealedTerms(bytes(256), deliver=True, encoding="float32")
+    sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
     with pytest.raises(RemoteError, match="not to come together as the study digits says"):
         core.leader_said(replace(OPENING, sealed=sealed), START, with_body=False)
 
@@ -124,11 +130,11 @@ def test_it_vouches_for_no_other_model_than_its_own() -> None:
     core.participant.calculated(own, START)
     core.model_stored(own, START)
     core.model_stored(other, START)
-    lie = core.leader_said(Proposed("c", "node1", 1, 1, 1, other, "opened"), START, with_body=False)
-    assert [action.level for action in lie if isinstance(action, Note)] == ["error"]
-    assert not any(isinstance(action, Tell) for action in lie)
-    truth = core.leader_said(Proposed("c", "node1", 1, 1, 1, own, "opened"), START, with_body=False)
-    assert Tell("node1", Stored(1, 1, own)) in truth
+    lie = core.leader_said(ModelProposal("c", "node1", 1, 1, 1, other, "opened"), START, with_body=False)
+    assert [action.level for action in lie if isinstance(action, LogMessage)] == ["error"]
+    assert not any(isinstance(action, SendToLeader) for action in lie)
+    truth = core.leader_said(ModelProposal("c", "node1", 1, 1, 1, own, "opened"), START, with_body=False)
+    assert SendToLeader("node1", ModelStoredAck(1, 1, own)) in truth
 
 
 def test_two_sums_on_one_model_have_the_updates_of_the_same_sites() -> None:
@@ -161,5 +167,5 @@ def test_an_earlier_model_comes_back_only_as_what_it_is() -> None:
 
 def test_a_locked_sum_is_stored_as_it_comes() -> None:
     core = member()
-    actions = core.leader_said(Proposed("c", "node1", 1, 1, 1, SUM, "sum"), START, with_body=True)
+    actions = core.leader_said(ModelProposal("c", "node1", 1, 1, 1, SUM, "sum"), START, with_body=True)
     assert StoreProposed(SUM) in actions

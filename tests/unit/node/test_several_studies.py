@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
 from appliance.rounds import actions as do
-from appliance.rounds.collected import Phase
+from appliance.rounds.collected import AggregatorPhase
 from appliance.words.messages import Participation
-from appliance.words.requests import Decide, StartStudy, Steer
+from appliance.words.requests import SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import Rounds
 from tests.unit.node.cores import (
     START,
@@ -33,7 +33,7 @@ OTHER = replace(STUDY, name="other")
 
 def _both(core: NodeCore) -> None:
     """Start another study, which all members approve, after the first one's first model."""
-    decisions = [ask(Decide("other", OTHER.digest, approves=True), f"node{index}") for index in (1, 2)]
+    decisions = [ask(SetApproval("other", OTHER.digest, approves=True), f"node{index}") for index in (1, 2)]
     core.entries_committed([commit(model(0)), ask(StartStudy(OTHER, FIRST), "node0"), *decisions], START)
 
 
@@ -42,9 +42,9 @@ def test_a_leader_without_a_study_begins_with_the_first_one_that_is_approved() -
     lead(core)
     core.aggregator.key_ready(1, bytes(32), bytes(256), START)
     assert core.aggregator.waiting.reason == "waiting for a study: p2pfl-node study list"
-    assert do.BringBack(1, 0, FIRST.digest) not in core.entries_committed([ask(StartStudy(STUDY, FIRST))], START)
-    approval = Decide(STUDY.name, STUDY.digest, approves=True)
-    assert do.BringBack(1, 0, FIRST.digest) in core.entries_committed([ask(approval, "node2")], START)
+    assert do.RestoreModel(1, 0, FIRST.digest) not in core.entries_committed([ask(StartStudy(STUDY, FIRST))], START)
+    approval = SetApproval(STUDY.name, STUDY.digest, approves=True)
+    assert do.RestoreModel(1, 0, FIRST.digest) in core.entries_committed([ask(approval, "node2")], START)
 
 
 @pytest.mark.parametrize("to", ["pause", "stop", "delete"])
@@ -53,10 +53,10 @@ def test_the_next_study_begins_as_soon_as_the_present_one_ends(to: Literal["paus
     _both(core)
     lead(core)
     core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    assert core.aggregator.phase is Phase.COLLECTING
-    actions = core.entries_committed([ask(Steer("digits", to))], START)
+    assert core.aggregator.phase is AggregatorPhase.COLLECTING
+    actions = core.entries_committed([ask(SetStudyState("digits", to))], START)
     assert do.MakeLeaderKey(1) in actions
-    assert do.BringBack(1, 1, FIRST.digest) in core.aggregator.key_ready(1, b"2" * 32, bytes(256), START)
+    assert do.RestoreModel(1, 1, FIRST.digest) in core.aggregator.key_ready(1, b"2" * 32, bytes(256), START)
 
 
 def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> None:
@@ -64,7 +64,7 @@ def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> N
     leading_from(core, 2)
     made = close_round(core, 0.5)
     [proposed] = [action.model for action in made if isinstance(action, do.Propose)]
-    entries = [ask(Steer("digits", "delete")), ask(StartStudy(OTHER, FIRST), "node0"), commit(proposed, 2)]
+    entries = [ask(SetStudyState("digits", "delete")), ask(StartStudy(OTHER, FIRST), "node0"), commit(proposed, 2)]
     actions = core.entries_committed(entries, START)
     assert do.MakeLeaderKey(2) in actions
     assert core.aggregator.agenda is not None
@@ -83,7 +83,7 @@ def test_a_study_that_too_few_sites_can_train_says_so_and_makes_room(deadline_s:
         core.aggregator.take(sealed.TokenKeyMade(bytes(256)), at(second), of=(1, 1))
         for member in ("node1", "node2"):
             core.aggregator.told(member, Participation(1, 1, "task"), at(second))
-        notes += [action.text for action in core.tick(at(second)) if isinstance(action, do.Note)]
+        notes += [action.text for action in core.tick(at(second)) if isinstance(action, do.LogMessage)]
     assert notes[-1] == (
         "the study digits can't go on, so the next one takes its turn: too few sites can and want to train it"
     )
@@ -95,7 +95,7 @@ def test_after_a_snapshot_whose_newest_study_is_deleted_a_node_trains_on() -> No
     source = new_core()
     _both(source)
     others = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
-    source.entries_committed([commit(others), ask(Steer("other", "delete"))], START)
+    source.entries_committed([commit(others), ask(SetStudyState("other", "delete"))], START)
     core = new_core(study=None, stored=frozenset({model(0).digest}))
     core.restore(source.snapshot(), START)
     follow(core, "node1", 1)
@@ -109,7 +109,7 @@ def test_the_models_of_a_deleted_study_go() -> None:
     core = new_core()
     core.model_stored(model(0).digest, START)
     core.entries_committed([commit(model(0), 1)], START)
-    assert removed(core.entries_committed([ask(Steer("digits", "delete"))], START)) == {model(0).digest}
+    assert removed(core.entries_committed([ask(SetStudyState("digits", "delete"))], START)) == {model(0).digest}
 
 
 def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
@@ -118,9 +118,9 @@ def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
     _both(core)
     lead(core)
     core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    core.entries_committed([ask(Steer("digits", "delete"))], START)
+    core.entries_committed([ask(SetStudyState("digits", "delete"))], START)
     core.aggregator.key_ready(1, b"2" * 32, bytes(256), START)
-    assert core.aggregator.phase is Phase.AGGREGATING
-    assert FIRST.digest not in removed(core.entries_committed([ask(Steer("other", "delete"))], START))
+    assert core.aggregator.phase is AggregatorPhase.AGGREGATING
+    assert FIRST.digest not in removed(core.entries_committed([ask(SetStudyState("other", "delete"))], START))
     proposed = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
     assert removed(core.entries_committed([commit(proposed)], START)) == {FIRST.digest}, "it is left out"

@@ -9,10 +9,10 @@ from appliance.node.core import NodeCore
 from appliance.node.status import PeerWatch, lineage_view, status_of, summary, view, waits
 from appliance.operator.views import NetworkView, Status, WaitingView
 from appliance.raft.ready import Role
-from appliance.rounds.actions import Waiting
+from appliance.rounds.actions import WaitReason
 from appliance.words.ids import Monotonic
 from appliance.words.models import Metrics
-from appliance.words.requests import Decide, StartStudy, Steer
+from appliance.words.requests import SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import Privacy, Rounds
 from tests.unit.node.cores import START, STUDY, ask, commit, first_entry, follow, lead, new_core
 from tests.unit.rounds.entries import FIRST, model
@@ -80,7 +80,7 @@ def test_without_a_leader_the_node_says_how_many_are_up_and_needed() -> None:
     found = waits(new_core(), _watch("node1"), _at(7.0))
     assert found[0] == (
         "node",
-        Waiting("waiting for a leader: 2 of 3 nodes up, 2 needed; node2 down for 7 s", START, None),
+        WaitReason("waiting for a leader: 2 of 3 nodes up, 2 needed; node2 down for 7 s", START, None),
     )
     assert [who for who, _ in found] == ["node", "participant"]
 
@@ -111,11 +111,11 @@ def test_a_leader_that_prepares_does_not_blame_peers() -> None:
 
 
 def test_a_wait_is_shown_in_seconds_from_now() -> None:
-    wait = Waiting("x", _at(1.0), _at(9.0))
+    wait = WaitReason("x", _at(1.0), _at(9.0))
     shown = view("node", wait, _at(4.0))
     assert (shown.who, shown.reason, shown.since_s, shown.until_s) == ("node", "x", 3.0, 5.0)
     assert view("node", wait, _at(20.0)).until_s == 0.0
-    assert view("node", Waiting("x", _at(1.0), None), START).until_s is None
+    assert view("node", WaitReason("x", _at(1.0), None), START).until_s is None
     assert view("node", wait, START).since_s == 0.0
 
 
@@ -174,8 +174,8 @@ def test_each_study_says_how_it_stands() -> None:
     core.entries_committed(
         [
             *(ask(StartStudy(replace(STUDY, name=name), FIRST), "node0") for name in ("asked", "paused")),
-            ask(Decide("asked", asked.digest, approves=False), "node2"),
-            ask(Steer("paused", "pause")),
+            ask(SetApproval("asked", asked.digest, approves=False), "node2"),
+            ask(SetStudyState("paused", "pause")),
         ],
         START,
     )
@@ -210,7 +210,7 @@ def test_a_study_with_a_privacy_budget_says_how_much_of_it_is_spent() -> None:
 def test_who_has_not_approved_a_study_is_named_there() -> None:
     core = new_core(study=None)
     core.entries_committed([ask(StartStudy(STUDY, FIRST), "node0")], START)
-    core.entries_committed([ask(Decide(STUDY.name, STUDY.digest, approves=False), "node2")], START)
+    core.entries_committed([ask(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
     [study] = _status(core, _watch("node1", "node2")).studies
     assert (study.lacks, study.approvals) == (1, "not approved by node1; refused by node2")
     assert {name: site.reason for name, site in study.sites.items()} == {

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from appliance.node.training_hours import TrainingHours
-from appliance.rounds.training import Closed
+from appliance.rounds.training import OutsideTrainingHours
 from appliance.words.ids import Monotonic
 
 NOW = Monotonic(5000.0)
@@ -36,15 +36,15 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_open_and_closed_as_time_passes() -> None:
     wall = Wall("2026-06-03 21:59:30")  # a Wednesday
     hours = TrainingHours(("22:00-06:00",), wall)
-    assert hours.closed(NOW) == Closed("22:00", Monotonic(NOW + 30.0))
+    assert hours.closed(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 30.0))
     wall.now += timedelta(seconds=30)
     assert hours.closed(NOW) is None
     wall.now += timedelta(hours=8)
-    assert hours.closed(NOW) == Closed("22:00", Monotonic(NOW + 16 * 3600))
+    assert hours.closed(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 16 * 3600))
 
 
 def test_the_next_window_may_be_days_ahead() -> None:
-    assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).closed(NOW) == Closed(
+    assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).closed(NOW) == OutsideTrainingHours(
         "Sat 00:00", Monotonic(NOW + 60 * 3600)
     )
 
@@ -63,7 +63,7 @@ def test_other_hours_and_a_clock_that_is_set_take_effect_at_once() -> None:
 @pytest.mark.parametrize(("evening", "hours_left"), [("2026-03-28", 5), ("2026-06-03", 6), ("2026-10-24", 7)])
 def test_what_is_left_until_the_next_window_knows_of_summer_time(evening: str, hours_left: int) -> None:
     closed = TrainingHours(("05:00-06:00",), Wall(f"{evening} 23:00")).closed(NOW)
-    assert closed == Closed("05:00", Monotonic(NOW + hours_left * 3600))
+    assert closed == OutsideTrainingHours("05:00", Monotonic(NOW + hours_left * 3600))
 
 
 @pytest.mark.usefixtures("berlin")

@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from appliance.operator.advice import Since, advised
+from appliance.operator.advice import FirstSeenTracker, advised
 from appliance.operator.views import CertificateView, DiskView, HereView, JudgedView, QualityView, SiteView, Status
 from appliance.words.ids import Monotonic
 from appliance.words.models import Gain, Metrics
@@ -259,7 +259,7 @@ def test_whether_the_model_gets_better() -> None:
 
 
 def test_a_problem_lasts_until_it_is_solved() -> None:
-    since = Since()
+    since = FirstSeenTracker()
     full, well = replace(missing("disk"), problems=[]), replace(healthy(), problems=[])
     ages = []
     for seconds, status in ((0.0, full), (5.0, full), (6.0, well), (9.0, full), (10.0, full)):

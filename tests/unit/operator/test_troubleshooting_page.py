@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from appliance.rounds.collected import Phase
-from appliance.rounds.step import Step
+from appliance.rounds.collected import AggregatorPhase
+from appliance.rounds.step import ParticipantPhase
 from appliance.words.sites import REASONS, REFUSED
 
 ROOT = Path(__file__).parents[3]
@@ -92,7 +92,9 @@ def test_every_reason_to_be_missing_is_explained(text: str) -> None:
 
 
 def test_every_wait_is_explained() -> None:
-    waits = {step.value for step in (*Step, Phase.REPLICATING) if step is not Step.TRAINING}
+    waits = {
+        step.value for step in (*ParticipantPhase, AggregatorPhase.REPLICATING) if step is not ParticipantPhase.TRAINING
+    }
     assert sorted(text for text in waits if text not in WORDS) == []
 
 

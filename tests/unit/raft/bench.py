@@ -12,20 +12,20 @@ from appliance.raft.messages import (
     NOTHING,
     AppendEntries,
     AppendEntriesReply,
-    Claim,
     End,
     Entry,
     Index,
-    MemberSignature,
-    Proof,
+    QuorumCertificate,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
+    Vote,
 )
 from appliance.raft.proof import content_of
 from appliance.raft.proposal import Objection
 from appliance.raft.ready import Role, RoleChange
-from appliance.raft.snapshot import KeptLog, Snapshot
+from appliance.raft.snapshot import PersistedLog, Snapshot
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic, NodeName, Term
 from appliance.words.settings import Consensus
@@ -54,7 +54,7 @@ def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState 
         bootstrap=members(size),
         settings=Consensus(),
         hard_state=state or HardState(log[-1].term if log else 0),
-        kept=KeptLog(log),
+        kept=PersistedLog(log),
         random=random.Random(name),
         now=T0,
         keys=VirtualKeys(name),
@@ -111,26 +111,32 @@ def in_state(state: str) -> Raft:
     return raft
 
 
-def signed(claim: Claim, *names: NodeName) -> Proof:
+def signed(claim: Vote, *names: NodeName) -> QuorumCertificate:
     """Return a claim with the signatures of some nodes."""
-    return Proof(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in names})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in names})
 
 
 def request(
-    raft: Raft, sender: NodeName, term: Term, *, trial: bool = False, end: End = NOTHING, proven: Proof | None = None
+    raft: Raft,
+    sender: NodeName,
+    term: Term,
+    *,
+    trial: bool = False,
+    end: End = NOTHING,
+    proven: QuorumCertificate | None = None,
 ) -> RequestVote:
     """Return what a candidate asks a core: all let it stand in this term; in a trial, in the one before.
 
     ``end`` is that of its log; ``proven`` shows its latest proven mark.
     """
     key, mark = raft.voters.key, BEGINNING if proven is None else proven.claim.mark
-    risen = signed(Claim("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
+    risen = signed(Vote("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
     return RequestVote(term, trial, end[1], end[0], key, mark, proven, risen)
 
 
 def follow(raft: Raft, leader: NodeName, term: Term, now: Monotonic = T0) -> None:
     """Show a core that all its voters have elected a leader."""
-    raft.step(leader, signed(Claim("vote", raft.voters.key, BEGINNING, term, leader), *raft.voters.voters), now)
+    raft.step(leader, signed(Vote("vote", raft.voters.key, BEGINNING, term, leader), *raft.voters.voters), now)
     assert (raft.leader, raft.term) == (leader, term)
 
 
@@ -148,9 +154,9 @@ def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
         raft.step(name, AppendEntriesReply(raft.term, True, held, 0), T0)
     while raft._leadership is not None and raft.log.commit < (mark := raft._leadership._collector.mark).index <= held:
         before = raft.log.commit
-        for claim in (Claim("held", raft.voters.key, mark), Claim("sure", raft.voters.key, mark)):
+        for claim in (Vote("held", raft.voters.key, mark), Vote("sure", raft.voters.key, mark)):
             for name in followers:
-                raft.step(name, MemberSignature(claim, VirtualKeys(name).sign(content_of(claim))), T0)
+                raft.step(name, SignedVote(claim, VirtualKeys(name).sign(content_of(claim))), T0)
         if raft.log.commit == before:
             return
 

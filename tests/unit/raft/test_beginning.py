@@ -9,13 +9,13 @@ from appliance.raft import membership
 from appliance.raft.beginning import TERMS, as_beginning, begin_anew, known_log
 from appliance.raft.chain import BEGINNING, following
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState, Roll
+from appliance.raft.durable import HardState, VoterHistory
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
-from appliance.raft.messages import Claim, Entry, Mark, Proof
+from appliance.raft.messages import Entry, LogPoint, QuorumCertificate, Vote
 from appliance.raft.proof import content_of
 from appliance.raft.ready import Role
-from appliance.raft.snapshot import Compaction, KeptLog
+from appliance.raft.snapshot import Compaction, PersistedLog
 from appliance.words.settings import Consensus
 from tests.simulation.raft.keys import VirtualKeys
 from tests.unit.raft.bench import T0
@@ -27,13 +27,13 @@ LATER = Entry(4, 4, "leads", b"b")
 """Of a later leader, in the place of an entry that a quorum held."""
 
 
-def signed(claim: Claim) -> Proof:
+def signed(claim: Vote) -> QuorumCertificate:
     """Return a claim with the signatures of a quorum of the old cluster."""
-    return Proof(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "abcd"})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "abcd"})
 
 
-def held(mark: Mark) -> Proof:
-    return signed(Claim("held", OLD.key, mark))
+def held(mark: LogPoint) -> QuorumCertificate:
+    return signed(Vote("held", OLD.key, mark))
 
 
 def data(log: Log) -> list[bytes]:
@@ -41,27 +41,29 @@ def data(log: Log) -> list[bytes]:
 
 
 def test_what_a_quorum_held_is_known_and_what_only_this_node_has_is_not() -> None:
-    log = known_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), KeptLog(ENTRIES))
+    log = known_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
     assert (log.last_mark, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_what_a_quorum_held_is_brought_back() -> None:
-    log = known_log(HardState(4, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), KeptLog((*ENTRIES[:3], LATER)))
+    log = known_log(
+        HardState(4, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
+    )
     assert (log.last_mark, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_where_nothing_was_ever_signed_all_may_be_committed() -> None:
-    assert known_log(HardState(3, commit=2), KeptLog(ENTRIES)).last_mark == MARKS[5]
+    assert known_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_mark == MARKS[5]
 
 
 def test_a_log_that_contradicts_what_was_signed_is_refused() -> None:
     state = HardState(4, commit=4, proof=held(MARKS[4]), entries=())
     with pytest.raises(ValueError, match="entry 4 of term 3, which a quorum has signed"):
-        known_log(state, KeptLog((*ENTRIES[:3], LATER)))
+        known_log(state, PersistedLog((*ENTRIES[:3], LATER)))
 
 
 def begun(members: Membership) -> tuple[HardState, Compaction]:
-    log = known_log(HardState(7, commit=5, proof=held(MARKS[5])), KeptLog(ENTRIES))
+    log = known_log(HardState(7, commit=5, proof=held(MARKS[5])), PersistedLog(ENTRIES))
     log.drain_committed()
     begin_anew(log, 7, members)
     log.drain_committed()
@@ -74,7 +76,7 @@ def node(name: str, state: HardState, compaction: Compaction) -> Raft:
         bootstrap=OLD,
         settings=Consensus(),
         hard_state=state,
-        kept=KeptLog(compaction.entries, compaction.start, compaction.snapshot),
+        kept=PersistedLog(compaction.entries, compaction.start, compaction.snapshot),
         random=random.Random(1),
         now=T0,
         keys=VirtualKeys(name),
@@ -101,7 +103,7 @@ def test_nothing_that_the_old_cluster_signed_counts_in_the_new_one(members: Memb
     before = raft.term, raft.log.commit, raft.log.last_mark
     for mark in (MARKS[5], following(MARKS[5], Entry(6, 9, "leads", b"d"))):
         is_mark = kind in {"held", "sure"}
-        claim = Claim(kind, OLD.key, mark) if is_mark else Claim(kind, OLD.key, mark, TERMS - 1, "d")  # type: ignore[arg-type]
+        claim = Vote(kind, OLD.key, mark) if is_mark else Vote(kind, OLD.key, mark, TERMS - 1, "d")  # type: ignore[arg-type]
         raft.step("d", signed(claim), T0)
     assert (raft.term, raft.log.commit, raft.log.last_mark) == before
     assert raft.leader is None
@@ -109,7 +111,7 @@ def test_nothing_that_the_old_cluster_signed_counts_in_the_new_one(members: Memb
 
 def test_each_beginning_has_later_terms_than_the_one_before() -> None:
     state, compaction = begun(membership.of("a"))
-    log = known_log(state, KeptLog(compaction.entries, compaction.start, compaction.snapshot))
+    log = known_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
     begin_anew(log, state.term + 12, membership.of("a"))
     assert log.last_term == 2 * TERMS
-    assert state.roll == Roll(membership.of("a"))
+    assert state.roll == VoterHistory(membership.of("a"))

@@ -12,14 +12,14 @@ from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
 from appliance.raft.messages import (
     AppendEntries,
-    Claim,
     Entry,
-    Mark,
-    Proof,
+    LogPoint,
+    QuorumCertificate,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
+    Vote,
 )
 from appliance.raft.ready import Role
 from appliance.raft.tally import ElectionOutcome, Tally
@@ -56,12 +56,12 @@ def granted(raft: Raft) -> list[bool]:
     return [message.granted for _, message in raft.ready().messages if isinstance(message, RequestVoteReply)]
 
 
-def follower_with_proof() -> tuple[Raft, Proof]:
+def follower_with_proof() -> tuple[Raft, QuorumCertificate]:
     """Return core a of three, which b led in term 1, and the proof of the only entry."""
     raft = core("a", 3)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
-    proof = signed(Claim("held", raft.voters.key, raft.log.last_mark), "b", "c")
+    proof = signed(Vote("held", raft.voters.key, raft.log.last_mark), "b", "c")
     raft.step("b", proof, T0)
     raft.ready()
     return raft, proof
@@ -169,7 +169,7 @@ def test_only_an_up_to_date_log_gets_a_vote_while_nothing_is_proven(
 def test_only_the_latest_proven_mark_gets_a_vote(trial: bool) -> None:
     """This takes the place of section 5.4.1: a log that nobody has signed may end anywhere."""
     raft, proof = follower_with_proof()
-    later = Claim("held", raft.voters.key, Mark(2, 2, b"later"))
+    later = Vote("held", raft.voters.key, LogPoint(2, 2, b"later"))
     for proven, fit in [(None, False), (signed(later, "c"), False), (signed(later, "b", "c"), True), (proof, True)]:
         raft.step("c", request(raft, "c", 3, trial=trial, end=(2, 9), proven=proven), LATE)
         assert granted(raft) == [fit]
@@ -189,7 +189,7 @@ def test_a_proof_that_comes_during_a_trial_costs_no_vote() -> None:
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
     raft.tick(election_due(raft))
-    raft.step("b", signed(Claim("held", raft.voters.key, raft.log.last_mark), "b", "c"), T0)
+    raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_mark), "b", "c"), T0)
     grant(raft, "c")
     assert raft.term == 2, "the trial is won"
     voter.step("a", asked(raft), T0)
@@ -312,7 +312,7 @@ def test_who_has_not_given_its_vote_is_asked_again_at_growing_intervals() -> Non
 def test_no_claim_of_a_later_term_moves_a_node_without_a_quorums_signatures() -> None:
     bench = Bench(5, guarded=True)
     b = bench.nodes["b"]
-    trial, votes = (Claim(kind, b.voters.key, BEGINNING, 9, "e") for kind in ("trial", "vote"))
+    trial, votes = (Vote(kind, b.voters.key, BEGINNING, 9, "e") for kind in ("trial", "vote"))
     said: list[RaftMessage] = [
         RequestVote(9, False, 9, 9, b.voters.key, BEGINNING, None, signed(trial, "a", "c", "e")),
         RequestVoteReply(9, True, False),
@@ -502,7 +502,7 @@ def test_a_term_of_version_0_1_is_kept_once_the_node_has_signed_a_vote_in_it(sto
 def test_a_node_that_campaigned_in_vain_gets_an_election_and_signs_again() -> None:
     bench = led(3)
     disk = bench.disks["c"]
-    risen = signed(Claim("trial", bench.nodes["c"].voters.key, BEGINNING, 2, "c"), "b", "c")
+    risen = signed(Vote("trial", bench.nodes["c"].voters.key, BEGINNING, 2, "c"), "b", "c")
     disk.state = msgspec.structs.replace(disk.state, term=2, voted_for="c", risen=risen)
     bench.start("c")
     bench.pass_time(4 * HEARTBEAT)
@@ -518,7 +518,7 @@ def test_a_leader_starts_one_transfer_a_term_for_a_later_certificate_and_none_fo
     bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
     proposes = []
     for term, signers in [(2, "c"), (1, "bc"), (2, "bc"), (3, "bc")]:
-        a.step("c", signed(Claim("trial", a.voters.key, BEGINNING, term, "c"), *signers), bench.now)
+        a.step("c", signed(Vote("trial", a.voters.key, BEGINNING, term, "c"), *signers), bench.now)
         proposes.append(a.propose(b"x", bench.now) is not None)
         bench.pass_time(2 * TIMEOUT)
     assert proposes == [True, True, False, True]

@@ -23,7 +23,7 @@ from appliance.raft.chain import BEGINNING
 from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
 from appliance.raft.membership import Membership, encode_membership
-from appliance.raft.messages import AppendEntries, AppendEntriesReply, Claim, Entry, RequestVoteReply, TimeoutNow
+from appliance.raft.messages import AppendEntries, AppendEntriesReply, Entry, RequestVoteReply, TimeoutNow, Vote
 from appliance.raft.ready import Role
 from appliance.words.ids import Monotonic, Term
 from tests.unit.raft.bench import (
@@ -201,7 +201,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     """
     bench = led(3)
     c, stuck = bench.nodes["c"], bench.disks["c"]
-    risen = signed(Claim("trial", c.voters.key, BEGINNING, 2, "c"), "b", "c")
+    risen = signed(Vote("trial", c.voters.key, BEGINNING, 2, "c"), "b", "c")
     stuck.state = msgspec.structs.replace(stuck.state, term=2, voted_for="c", risen=risen)
     bench.start("c")
     bench.lost = lambda _sender, to, message: to == "a" and message == risen  # a leader of 0.2 ignores it

@@ -25,7 +25,7 @@ from appliance.raft.messages import (
     End,
     Entry,
     Index,
-    Proof,
+    QuorumCertificate,
     RaftMessage,
 )
 from appliance.words.ids import NodeName, Term
@@ -303,7 +303,11 @@ def test_handle_heartbeat() -> None:
     """etcd ``TestHandleHeartbeat``, ``commit_index_regression.txt``: late news never take a commit back."""
     bench = led(3)
     bench.propose("a", b"1", b"2")
-    old = [message for sender, to, message in bench.sent if to == "b" and isinstance(message, Proof | AppendEntries)]
+    old = [
+        message
+        for sender, to, message in bench.sent
+        if to == "b" and isinstance(message, QuorumCertificate | AppendEntries)
+    ]
     for message in old:
         bench.nodes["b"].step("a", message, bench.now)
     assert (bench.nodes["b"].log.commit, bench.nodes["b"].log.last_index) == (4, 4)
@@ -314,7 +318,7 @@ def test_lagging_commit() -> None:
     bench = led(3)
 
     def is_lost(_sender: NodeName, to: NodeName, message: RaftMessage) -> bool:
-        return to == "c" and isinstance(message, Proof) and message.claim.kind == "sure"
+        return to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
 
     bench.lost = is_lost
     bench.propose("a", b"x")

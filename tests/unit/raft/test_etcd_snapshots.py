@@ -12,7 +12,7 @@ No meaning here:
 
 import pytest
 
-from appliance.raft.messages import AppendEntries, AppendEntriesReply, ProvenChange, RaftMessage, SnapshotOffer
+from appliance.raft.messages import AppendEntries, AppendEntriesReply, CertifiedConfigChange, RaftMessage, SnapshotOffer
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import Snapshot
 from appliance.words.ids import Monotonic, NodeName
@@ -83,7 +83,7 @@ def test_who_gets_a_snapshot_learns_how_the_voters_changed(lost: int) -> None:
     missed: list[RaftMessage] = []
 
     def is_lost(_sender: NodeName, to: NodeName, message: RaftMessage) -> bool:
-        if to == "c" and isinstance(message, ProvenChange) and len(missed) < lost:
+        if to == "c" and isinstance(message, CertifiedConfigChange) and len(missed) < lost:
             missed.append(message)
             return True
         return False

@@ -40,7 +40,7 @@ from appliance.raft.messages import (
     TimeoutNow,
 )
 from appliance.raft.ready import Role
-from appliance.raft.snapshot import KeptLog, Snapshot
+from appliance.raft.snapshot import PersistedLog, Snapshot
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import Monotonic, Term
 from appliance.words.settings import Consensus
@@ -307,7 +307,7 @@ def compacted(term: Term) -> Raft:
         bootstrap=members(1),
         settings=Consensus(),
         hard_state=HardState(3, commit=4),
-        kept=KeptLog(log, unchained((1, 3)), Snapshot(3, 1, members(3), {}, None, {}, b"")),
+        kept=PersistedLog(log, unchained((1, 3)), Snapshot(3, 1, members(3), {}, None, {}, b"")),
         random=random.Random(0),
         now=T0,
         keys=VirtualKeys("a"),

@@ -11,23 +11,23 @@ from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
 from appliance.raft.membership import Membership, alternatives, encode_membership
 from appliance.raft.messages import (
-    Alive,
     AppendEntries,
     AppendEntriesReply,
-    Claim,
+    CertifiedConfigChange,
     Entry,
     EntryKind,
     Hash,
     Index,
-    Mark,
-    MemberSignature,
-    Proof,
-    ProvenChange,
+    LogPoint,
+    Ping,
+    QuorumCertificate,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
     SnapshotOffer,
     TimeoutNow,
+    Vote,
     decode,
     encode,
 )
@@ -140,12 +140,12 @@ class Victim:
         near = self.chance.choice([log.start, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
         return min(max(0, near + self.chance.choice([0, 0, 0, 1, -1, -2])), 2**62 - 1)
 
-    def mark(self) -> Mark:
+    def mark(self) -> LogPoint:
         """Return any mark, mostly one of the log."""
         known = self.raft.log.mark_at(self.index())
         if known is not None and self.chance.random() < 0.9:
             return known
-        return self.chance.choice([BEGINNING, unchained((self.term(), self.index())), Mark(1, self.index(), b"")])
+        return self.chance.choice([BEGINNING, unchained((self.term(), self.index())), LogPoint(1, self.index(), b"")])
 
     def key(self) -> Hash:
         return self.raft.voters.key if self.chance.random() < 0.9 else self.chance.choice(MEMBERSHIPS).key
@@ -154,12 +154,12 @@ class Victim:
         """Return a term to which a quorum may take this node; it would follow to the last one too."""
         return min(self.term(), self.raft.term + 2)
 
-    def proof(self, kind: str, node: NodeName) -> Proof:
+    def proof(self, kind: str, node: NodeName) -> QuorumCertificate:
         """Return what enough of the others have signed, or too few."""
         signers = self.chance.choice(["bcde", "bcde", "bcde", "b", ""])
         if kind in {"held", "sure"}:
-            return signed(Claim(kind, self.key(), self.mark()), *signers)  # type: ignore[arg-type]
-        return signed(Claim(kind, self.key(), self.mark(), self.near(), node), *signers)  # type: ignore[arg-type]
+            return signed(Vote(kind, self.key(), self.mark()), *signers)  # type: ignore[arg-type]
+        return signed(Vote(kind, self.key(), self.mark(), self.near(), node), *signers)  # type: ignore[arg-type]
 
     def message(self, sender: NodeName) -> RaftMessage:
         """Return any message, mostly one that takes this node a step further."""
@@ -174,7 +174,7 @@ class Victim:
             lambda: self.signature(sender),
             lambda: SnapshotOffer(self.term(), self.index()),
             lambda: TimeoutNow(self.term(), chance.choice("abc")),
-            lambda: Alive(chance.randbytes(1), self.mark().end),
+            lambda: Ping(chance.randbytes(1), self.mark().end),
             self.change,
         ]
         if chance.random() < 0.3:
@@ -187,8 +187,8 @@ class Victim:
 
     def request(self, sender: NodeName) -> RequestVote:
         trial, mark, term = self.chance.random() < 0.5, self.mark(), self.near()
-        proven = signed(Claim("sure", self.key(), mark), *"bcde") if self.chance.random() < 0.8 else None
-        risen = signed(Claim("trial", self.key(), mark, max(0, term - trial), sender), *"bcde")
+        proven = signed(Vote("sure", self.key(), mark), *"bcde") if self.chance.random() < 0.8 else None
+        risen = signed(Vote("trial", self.key(), mark, max(0, term - trial), sender), *"bcde")
         return RequestVote(term, trial, self.index(), self.term(), self.key(), mark, proven, risen)
 
     def vote(self, sender: NodeName) -> RequestVoteReply:
@@ -200,9 +200,9 @@ class Victim:
         signature = VirtualKeys(sender).sign(content_of(asked.claim("a")))
         return RequestVoteReply(asked.term, asked.trial, granted, signature, self.mark().end, self.index())
 
-    def signature(self, sender: NodeName) -> MemberSignature:
-        claim = Claim("held" if self.chance.random() < 0.5 else "sure", self.key(), self.mark())
-        return MemberSignature(claim, VirtualKeys(sender).sign(content_of(claim)))
+    def signature(self, sender: NodeName) -> SignedVote:
+        claim = Vote("held" if self.chance.random() < 0.5 else "sure", self.key(), self.mark())
+        return SignedVote(claim, VirtualKeys(sender).sign(content_of(claim)))
 
     def append_entries(self, sender: NodeName) -> AppendEntries:
         previous, term = self.mark(), self.term()
@@ -217,10 +217,10 @@ class Victim:
         wanted = self.chance.choice([previous.index + len(entries), self.index()])
         return AppendEntries(term, previous, self.key(), tuple(entries), wanted)
 
-    def change(self) -> ProvenChange:
+    def change(self) -> CertifiedConfigChange:
         before = self.mark()
         entry = Entry(min(before.index + 1, 2**62 - 1), max(1, before.term), *self.chance.choice(CONTENTS))
-        return ProvenChange(before, entry, (), self.proof("sure", "b"))
+        return CertifiedConfigChange(before, entry, (), self.proof("sure", "b"))
 
 
 @pytest.mark.parametrize("group", range(5))
@@ -243,9 +243,9 @@ FAR = [
     AppendEntriesReply(LAST_TERM, False, 0, 0),
     SnapshotOffer(LAST_TERM, 0),
     TimeoutNow(LAST_TERM, "d"),
-    Alive(b"", (LAST_TERM, 1)),
-    signed(Claim("trial", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
-    signed(Claim("vote", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
+    Ping(b"", (LAST_TERM, 1)),
+    signed(Vote("trial", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
+    signed(Vote("vote", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
 ]
 
 

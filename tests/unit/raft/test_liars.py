@@ -9,22 +9,22 @@ from appliance.raft import membership
 from appliance.raft.chain import BEGINNING, following
 from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
-from appliance.raft.evidence import Evidence
+from appliance.raft.evidence import CertifiedState
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    Claim,
     Entry,
-    MemberSignature,
-    Proof,
+    QuorumCertificate,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
+    Vote,
 )
 from appliance.raft.proof import content_of
 from appliance.raft.ready import Role
-from appliance.raft.snapshot import KeptLog
+from appliance.raft.snapshot import PersistedLog
 from appliance.words.errors import RemoteError
 from appliance.words.ids import LAST_TERM, Monotonic, NodeName
 from appliance.words.settings import Consensus
@@ -58,7 +58,7 @@ class Cluster:
             bootstrap=disk.bootstrap,
             settings=Consensus(),
             hard_state=disk.state,
-            kept=KeptLog(),
+            kept=PersistedLog(),
             random=random.Random(name),
             now=self.now,
             keys=VirtualKeys(name),
@@ -95,8 +95,8 @@ class Cluster:
             index = message.previous.index + len(message.entries)
             self.nodes[name].step("e", AppendEntriesReply(message.term, True, index, 0), self.now)
             mark = self.nodes[name].log.mark_at(message.wanted)
-            for claim in () if mark is None else (Claim("held", KEY, mark), Claim("sure", KEY, mark)):
-                self.nodes[name].step("e", MemberSignature(claim, LIAR.sign(content_of(claim))), self.now)
+            for claim in () if mark is None else (Vote("held", KEY, mark), Vote("sure", KEY, mark)):
+                self.nodes[name].step("e", SignedVote(claim, LIAR.sign(content_of(claim))), self.now)
 
     def pass_time(self, seconds: float, who: Iterable[NodeName] = "abcd") -> None:
         for _ in range(int(seconds / 0.05)):
@@ -106,27 +106,27 @@ class Cluster:
                     self.nodes[name].tick(self.now)
             self.settle()
 
-    def signed(self, claim: Claim) -> Proof:
+    def signed(self, claim: Vote) -> QuorumCertificate:
         """Return what the liar can show of a claim: its own signature, and what it was sent."""
         found = {"e": LIAR.sign(content_of(claim))}
         for name, message in self.to_liar:
-            signature = message.signature if isinstance(message, MemberSignature | RequestVoteReply) else b""
+            signature = message.signature if isinstance(message, SignedVote | RequestVoteReply) else b""
             if signature and VirtualKeys(name).has_signed(name, content_of(claim), signature):
                 found[name] = signature
-        return Proof(claim, found)
+        return QuorumCertificate(claim, found)
 
     def elect_liar(self) -> None:
         """The liar is elected as anybody may be."""
         self.say(RequestVote(1, True, 0, 0, KEY, BEGINNING, None, None))
-        trial = self.signed(Claim("trial", KEY, BEGINNING, 1, "e"))
+        trial = self.signed(Vote("trial", KEY, BEGINNING, 1, "e"))
         self.say(RequestVote(1, False, 0, 0, KEY, BEGINNING, None, trial))
-        self.say(self.signed(Claim("vote", KEY, BEGINNING, 1, "e")))
+        self.say(self.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
 
 
 def test_nobody_follows_a_leader_without_votes() -> None:
     cluster = Cluster()
     cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST,), 1))
-    cluster.say(cluster.signed(Claim("vote", KEY, BEGINNING, 1, "e")))
+    cluster.say(cluster.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
     assert all(raft.leader is None and raft.log.last_index == 0 for raft in cluster.nodes.values())
 
 
@@ -170,19 +170,19 @@ def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
 def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Why a commit takes two phases: with one, this liar forks the log, though four of five have signed each entry."""
     if phases == 1:
-        keep = Evidence.keep
+        keep = CertifiedState.keep
 
-        def commits(self: Evidence, valid: Proof) -> None:
+        def commits(self: CertifiedState, valid: QuorumCertificate) -> None:
             keep(self, valid)
             self.commit(valid)
 
-        monkeypatch.setattr(Evidence, "keep", commits)
+        monkeypatch.setattr(CertifiedState, "keep", commits)
     cluster = Cluster()
     cluster.elect_liar()
     one, other = Entry(2, 1, "data", b"one"), Entry(2, 1, "data", b"other")
     cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, one), 2), "abc")
     cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, other), 2), "d")
-    cluster.say(cluster.signed(Claim("held", KEY, following(AT_FIRST, one))), "a")
+    cluster.say(cluster.signed(Vote("held", KEY, following(AT_FIRST, one))), "a")
     assert cluster.committed["a"] == ([FIRST, one] if phases == 1 else [])
     cluster.cut = {"a"}
     cluster.pass_time(3, "d")  # d is the first to miss the leader

@@ -5,8 +5,8 @@ import copy
 import pytest
 
 from appliance.raft import membership
-from appliance.raft.memory import LostEntries, Memory
-from appliance.raft.messages import NOTHING, Alive, Claim, Proof
+from appliance.raft.memory import AmnesiaDetector, LostEntries
+from appliance.raft.messages import NOTHING, Ping, QuorumCertificate, Vote
 from appliance.raft.tally import ElectionOutcome, Tally
 from tests.simulation.raft.disk import Disk
 from tests.unit.raft.bench import HEARTBEAT, TIMEOUT, Bench, leading, led, members, signed
@@ -115,18 +115,18 @@ def test_all_know_whose_disk_went_back_until_it_is_filled() -> None:
 
 
 def test_only_who_starts_with_less_than_it_was_sure_of_has_forgotten() -> None:
-    memory, raft = Memory({}), leading(3)
+    memory, raft = AmnesiaDetector({}), leading(3)
     mark, before = raft.log.last_mark, (1, 1)
     for name in "abc":
-        memory.hear(name, Alive(b"first", before))
-    memory.learn(signed(Claim("held", raft.voters.key, mark), "a", "b"))
-    memory.learn(signed(Claim("sure", raft.voters.key, mark), "b", "c"))
+        memory.hear(name, Ping(b"first", before))
+    memory.learn(signed(Vote("held", raft.voters.key, mark), "a", "b"))
+    memory.learn(signed(Vote("sure", raft.voters.key, mark), "b", "c"))
     assert [memory.is_sound(name, before) for name in "abc"] == [True, False, False]
     for name in "abc":
-        memory.hear(name, Alive(b"first", before))
+        memory.hear(name, Ping(b"first", before))
     assert memory.losses == [], "a sign of life may come late"
     for name in "abc":
-        memory.hear(name, Alive(b"second", before))
+        memory.hear(name, Ping(b"second", before))
     assert memory.losses == [LostEntries("b", mark.index, 1), LostEntries("c", mark.index, 1)]
     memory.keep_only("ac")
     assert memory.losses == [LostEntries("c", mark.index, 1)]
@@ -166,7 +166,9 @@ def empty_to_join(bench: Bench, name: str) -> None:
 
 def test_an_emptied_node_that_joins_does_not_vote_on_an_old_certificate() -> None:
     bench = Bench(3)
-    bench.lost = lambda _sender, to, message: to == "c" and isinstance(message, Proof) and message.claim.kind == "sure"
+    bench.lost = lambda _sender, to, message: (
+        to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
+    )
     bench.stand("a")  # c has seen no commit certificate, so it can't notice what b forgets
     bench.down, bench.lost = {"c"}, lambda _sender, _to, _message: False
     bench.propose("a", b"on a and b")

@@ -15,16 +15,16 @@ from appliance.raft.membership import Membership, check_size, encode_membership,
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    Claim,
+    CertifiedConfigChange,
     Entry,
     EntryKind,
-    Mark,
-    MemberSignature,
-    ProvenChange,
+    LogPoint,
     RequestVote,
+    SignedVote,
+    Vote,
 )
 from appliance.raft.ready import Role
-from appliance.raft.snapshot import KeptLog
+from appliance.raft.snapshot import PersistedLog
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.ids import Monotonic, NodeName
 from appliance.words.settings import Consensus
@@ -145,9 +145,9 @@ def test_the_caller_learns_that_its_node_was_removed() -> None:
     bench.nodes["a"].remove("c", bench.now)
     bench.settle()
     bench.down = set()
-    bench.lost = lambda _sender, _to, message: isinstance(message, ProvenChange)
+    bench.lost = lambda _sender, _to, message: isinstance(message, CertifiedConfigChange)
     bench.pass_time(5 * TIMEOUT)
-    bench.nodes["c"].step("a", next(m for _, _, m in bench.sent if isinstance(m, ProvenChange)), bench.now)
+    bench.nodes["c"].step("a", next(m for _, _, m in bench.sent if isinstance(m, CertifiedConfigChange)), bench.now)
     assert voters(bench, "c") == set("ab")
     assert bench.nodes["c"].ready().members_changed
 
@@ -271,7 +271,7 @@ def test_one_change_at_a_time() -> None:
 
 def signs(raft: Raft) -> list[int]:
     """Return the entries up to which a core has signed what it says now."""
-    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, MemberSignature)]
+    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
 def changed(index: int, to: Membership) -> Entry:
@@ -289,7 +289,7 @@ def test_nobody_signs_past_a_second_change_before_the_first_is_known_to_be_commi
     assert (signs(raft), raft.log.last_index) == ([], 6)
     mark = raft.log.mark_at(4)
     assert mark is not None
-    raft.step("a", signed(Claim("sure", members(3).key, mark), "a", "c"), T0)
+    raft.step("a", signed(Vote("sure", members(3).key, mark), "a", "c"), T0)
     assert set(raft.voters.voters) == set("abcd")
     raft.step("a", appended(raft, after=6), T0)
     assert signs(raft) == [6]
@@ -449,7 +449,7 @@ def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
         bootstrap=MANY,
         settings=Consensus(),
         hard_state=HardState(),
-        kept=KeptLog(),
+        kept=PersistedLog(),
         random=random.Random(0),
         now=T0,
         keys=VirtualKeys("node0"),
@@ -494,7 +494,7 @@ def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool
     bench.down = set(bench.nodes) - set("aefg")  # who was removed does not help
     bench.sent.clear()
     bench.pass_time(2 * TIMEOUT)
-    assert any(to == "g" and isinstance(message, ProvenChange) for _, to, message in bench.sent)
+    assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in bench.sent)
     (leader,) = bench.leaders()
     bench.propose(leader, b"x")
     assert (bench.nodes["g"].voters, bench.data("g")) == (membership.of("aefg"), [b"x"])
@@ -507,7 +507,7 @@ def test_a_node_that_joins_believes_only_a_quorum_of_the_members_that_its_operat
     bench.replace_disk("d", Disk(members(3, guarded=told_guarded)))
     d, key = bench.nodes["d"], members(3).key
     for claimed, signers in ((key, "a"), (key, "axyz"), (members(1).key, "a"), (membership.of("xyz").key, "xyz")):
-        d.step("a", signed(Claim("vote", claimed, BEGINNING, 9, "a"), *signers), bench.now)
+        d.step("a", signed(Vote("vote", claimed, BEGINNING, 9, "a"), *signers), bench.now)
         assert d.leader is None
     bench.nodes["a"].add("d", "d", bench.now)
     bench.pass_time(TIMEOUT)
@@ -568,11 +568,11 @@ def test_nobody_signs_that_a_cluster_is_guarded_no_more() -> None:
     assert signs(b) == []
 
 
-def certified_change(kind: EntryKind, new: Membership, by: Membership) -> ProvenChange:
+def certified_change(kind: EntryKind, new: Membership, by: Membership) -> CertifiedConfigChange:
     """Return a change of the voters that all of ``by`` have signed."""
     before = following(BEGINNING, Entry(1, 1, "leads", b"a"))
     entry = Entry(2, 1, kind, encode_membership(new))
-    return ProvenChange(before, entry, (), signed(Claim("sure", by.key, following(before, entry)), *by.voters))
+    return CertifiedConfigChange(before, entry, (), signed(Vote("sure", by.key, following(before, entry)), *by.voters))
 
 
 @pytest.mark.parametrize(
@@ -600,10 +600,10 @@ def test_the_former_voters_certify_no_change_that_is_two_steps_from_the_present_
     raft = Bench(4, guarded=True).nodes["b"]
     former = raft.voters
     raft.step("a", certified_change("members", members(5, guarded=True), former), T0)
-    before = Mark(1, 2, bytes(32))
+    before = LogPoint(1, 2, bytes(32))
     entry = Entry(3, 1, "members", encode_membership(members(3, guarded=True)))
-    proof = signed(Claim("sure", former.key, following(before, entry)), *former.voters)
-    raft.step("a", ProvenChange(before, entry, (), proof), T0)
+    proof = signed(Vote("sure", former.key, following(before, entry)), *former.voters)
+    raft.step("a", CertifiedConfigChange(before, entry, (), proof), T0)
     assert set(raft.voters.voters) == set("abcde")
 
 

@@ -11,8 +11,16 @@ import pytest
 from appliance.raft.chain import BEGINNING, unchained
 from appliance.raft.core import Raft
 from appliance.raft.durable import HardState
-from appliance.raft.messages import AppendEntries, AppendEntriesReply, Claim, Entry, Proof, RaftMessage, RequestVote
-from appliance.raft.messages import RequestVoteReply as Vote
+from appliance.raft.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Entry,
+    QuorumCertificate,
+    RaftMessage,
+    RequestVote,
+    RequestVoteReply,
+    Vote,
+)
 from appliance.raft.ready import Role
 from appliance.words.ids import Monotonic, Term
 from tests.unit.raft.bench import (
@@ -76,7 +84,7 @@ def test_reject_stale_term_message() -> None:
     raft = core("a", 3)
     follow(raft, "c", 2)
     key = raft.voters.key
-    raft.step("b", signed(Claim("vote", key, BEGINNING, 1, "b"), "a", "b", "c"), T0)
+    raft.step("b", signed(Vote("vote", key, BEGINNING, 1, "b"), "a", "b", "c"), T0)
     raft.step("b", AppendEntries(1, BEGINNING, key, (Entry(1, 1, "leads", b"b"),)), T0)
     assert (raft.term, raft.leader, raft.log.last_index) == (2, "c", 0)
 
@@ -110,7 +118,7 @@ def test_nonleader_start_election(state: str) -> None:
     assert (raft.role, raft.term) == (Role.CANDIDATE, 2)
     assert asks(raft) == [("b", 2, False), ("c", 2, False)]
     raft.step("c", request(raft, "c", 2), T0)
-    assert [m.granted for _, m in said(raft) if isinstance(m, Vote)] == [False], "it has voted for itself"
+    assert [m.granted for _, m in said(raft) if isinstance(m, RequestVoteReply)] == [False], "it has voted for itself"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +143,7 @@ def test_leader_election_in_one_round_rpc(size: int, votes: dict[str, bool], rol
         if granted:
             grant(raft, voter)
         else:
-            raft.step(voter, Vote(1, False, False), T0)
+            raft.step(voter, RequestVoteReply(1, False, False), T0)
     assert (raft.role, raft.term) == (role, 1)
 
 
@@ -148,7 +156,7 @@ def test_follower_vote(voted_for: str | None, sender: str, granted: bool) -> Non
     raft = core("a", 3, state=HardState(1, voted_for))
     raft.step(sender, request(raft, sender, 1), T0)
     ready = raft.ready()
-    assert [(to, m.granted) for to, m in ready.messages if isinstance(m, Vote)] == [(sender, granted)]
+    assert [(to, m.granted) for to, m in ready.messages if isinstance(m, RequestVoteReply)] == [(sender, granted)]
     assert ready.hard_state is not None
     assert ready.hard_state.voted_for == (voted_for or sender)
 
@@ -157,7 +165,7 @@ def test_follower_vote(voted_for: str | None, sender: str, granted: bool) -> Non
 def test_candidate_fallback(term: Term) -> None:
     """etcd ``TestCandidateFallback``; section 5.2: a leader of its term, or a later one, is legitimate."""
     raft = candidate(3)
-    vote = Vote(1, False, True, signed(asked(raft).claim("a"), "c").signatures["c"])
+    vote = RequestVoteReply(1, False, True, signed(asked(raft).claim("a"), "c").signatures["c"])
     follow(raft, "b", term)
     assert (raft.role, raft.term, raft.leader) == (Role.FOLLOWER, term, "b")
     raft.step("c", vote, T0)
@@ -219,7 +227,11 @@ def test_leader_commit_entry() -> None:
     accept(raft, "b")
     ready = raft.ready()
     assert [entry.data for entry in ready.committed] == [b"x"]
-    shown = [(to, m.claim.mark.index) for to, m in ready.messages if isinstance(m, Proof) and m.claim.kind == "sure"]
+    shown = [
+        (to, m.claim.mark.index)
+        for to, m in ready.messages
+        if isinstance(m, QuorumCertificate) and m.claim.kind == "sure"
+    ]
     assert shown == [("b", 3), ("c", 3)]
 
 
@@ -272,7 +284,7 @@ def test_follower_commit_entry(count: int, commit: int) -> None:
     raft.step("b", appended(raft, *log), T0)
     mark = raft.log.mark_at(commit)
     assert mark is not None
-    raft.step("b", signed(Claim("sure", raft.voters.key, mark), "b", "c"), T0)
+    raft.step("b", signed(Vote("sure", raft.voters.key, mark), "b", "c"), T0)
     assert raft.ready().committed == tuple(log[:commit])
     assert raft.log.commit == commit
 
@@ -372,7 +384,7 @@ def test_voter(log: tuple[Term, ...], last_term: Term, last_index: int, granted:
     """etcd ``TestVoter``; section 5.4.1."""
     raft = core("a", 3, entries(*log))
     raft.step("b", request(raft, "b", 3, end=(last_term, last_index)), T0)
-    assert [m.granted for _, m in said(raft) if isinstance(m, Vote)] == [granted]
+    assert [m.granted for _, m in said(raft) if isinstance(m, RequestVoteReply)] == [granted]
 
 
 @pytest.mark.parametrize(("acknowledged", "commit"), [(1, 0), (2, 0), (4, 4)])

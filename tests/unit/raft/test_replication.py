@@ -11,13 +11,13 @@ from appliance.raft.messages import (
     MESSAGE_LIMIT,
     AppendEntries,
     AppendEntriesReply,
-    Claim,
     Entry,
-    Mark,
-    MemberSignature,
-    Proof,
+    LogPoint,
+    QuorumCertificate,
     RequestVote,
     RequestVoteReply,
+    SignedVote,
+    Vote,
     batch,
     decode,
     encode,
@@ -106,21 +106,21 @@ def test_figure_8_an_old_entry_is_not_committed_by_count() -> None:
 def test_a_commit_takes_a_majority_that_holds_an_entry_and_one_that_is_sure_of_it() -> None:
     raft = leading(5)
     mark = raft.log.last_mark
-    held, sure = (Claim(kind, raft.voters.key, mark) for kind in ("held", "sure"))
+    held, sure = (Vote(kind, raft.voters.key, mark) for kind in ("held", "sure"))
     for name in "bcde":
-        raft.step(name, MemberSignature(held, signed(held, name).signatures[name]), T0)
+        raft.step(name, SignedVote(held, signed(held, name).signatures[name]), T0)
     assert raft.log.commit == 0
-    raft.step("b", MemberSignature(sure, signed(sure, "b").signatures["b"]), T0)
-    raft.step("b", MemberSignature(sure, signed(sure, "b").signatures["b"]), T0)
+    raft.step("b", SignedVote(sure, signed(sure, "b").signatures["b"]), T0)
+    raft.step("b", SignedVote(sure, signed(sure, "b").signatures["b"]), T0)
     assert raft.log.commit == 0, "the leader and b are two of five"
-    raft.step("c", MemberSignature(sure, signed(sure, "c").signatures["c"]), T0)
+    raft.step("c", SignedVote(sure, signed(sure, "c").signatures["c"]), T0)
     assert raft.log.commit == mark.index
 
 
 def test_a_follower_commits_what_a_majority_is_sure_of_and_writes_no_commit_alone() -> None:
     leader, raft = leading(3), core("b", 3)
     mark, key = leader.log.last_mark, leader.voters.key
-    proven, committed = signed(Claim("held", key, mark), "a", "c"), signed(Claim("sure", key, mark), "a", "c")
+    proven, committed = signed(Vote("held", key, mark), "a", "c"), signed(Vote("sure", key, mark), "a", "c")
     follow(raft, "a", 1)
     raft.step("a", committed, T0)
     assert raft.log.commit == 0, "its log does not lead there yet"
@@ -138,10 +138,10 @@ def test_signatures_of_too_few_commit_nothing() -> None:
     leader, raft = leading(5), core("b", 5)
     follow(raft, "a", 1)
     raft.step("a", appended(leader, *leader.log.entries(1, 2)), T0)
-    claim = Claim("sure", leader.voters.key, leader.log.last_mark)
+    claim = Vote("sure", leader.voters.key, leader.log.last_mark)
     forged = signed(claim, "a").signatures["a"]
     raft.step("a", signed(claim, "a", "c", "x", "y"), T0)
-    raft.step("a", Proof(claim, dict.fromkeys("abcde", forged)), T0)
+    raft.step("a", QuorumCertificate(claim, dict.fromkeys("abcde", forged)), T0)
     assert raft.log.commit == 0
     raft.step("a", signed(claim, "a", "c", "e"), T0)
     assert raft.log.commit == 2
@@ -163,7 +163,7 @@ def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
     bench.sent.clear()
     bench.propose("a", b"x")
     assert bench.nodes["c"].log.last_index == 3
-    assert not any(sender == "c" and isinstance(message, MemberSignature) for sender, _, message in bench.sent)
+    assert not any(sender == "c" and isinstance(message, SignedVote) for sender, _, message in bench.sent)
     assert bench.data("a") == []
 
 
@@ -245,13 +245,13 @@ def test_batches_take_at_least_one_entry() -> None:
     large = [Entry(i, 2**61, "data", bytes(ENTRY_LIMIT)) for i in (2**61, 2**61 + 1)]
     assert len(batch(large)) == 1
     assert len(batch(entries(*[1] * 2000))) > 500
-    message = AppendEntries(2**61, Mark(2**61, 2**61 - 1, bytes(32)), bytes(32), batch(large))
+    message = AppendEntries(2**61, LogPoint(2**61, 2**61 - 1, bytes(32)), bytes(32), batch(large))
     assert len(encode(message)) <= MESSAGE_LIMIT
     assert decode(encode(message)) == message
 
 
 def test_a_thousand_signatures_fit_into_a_message() -> None:
-    claim = Claim("trial", bytes(32), Mark(2**61, 2**61, bytes(32)), 2**61, "n" * 63)
+    claim = Vote("trial", bytes(32), LogPoint(2**61, 2**61, bytes(32)), 2**61, "n" * 63)
     proof = signed(claim, *(f"{number:063}" for number in range(1000)))
     message = RequestVote(2**61, False, 2**61, 2**61, bytes(32), claim.mark, proof, proof)
     assert len(encode(message)) <= MESSAGE_LIMIT

@@ -14,15 +14,15 @@ from appliance.raft.log import Log
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import (
     AppendEntriesReply,
-    Claim,
+    CertifiedConfigChange,
     Entry,
-    Mark,
-    MemberSignature,
-    ProvenChange,
+    LogPoint,
     RequestVote,
+    SignedVote,
     TimeoutNow,
+    Vote,
 )
-from appliance.raft.snapshot import KeptLog, Snapshot
+from appliance.raft.snapshot import PersistedLog, Snapshot
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Monotonic
 from appliance.words.settings import Consensus
@@ -51,7 +51,7 @@ LEADS = Entry(1, 1, "leads", b"a")
 def test_the_proof_of_one_mark_shows_no_other() -> None:
     raft, proof = follower_with_proof()
     asked = request(raft, "b", 2, trial=True, proven=proof)
-    raft.step("b", msgspec.structs.replace(asked, mark=Mark(1, 9, b"another")), LATE)
+    raft.step("b", msgspec.structs.replace(asked, mark=LogPoint(1, 9, b"another")), LATE)
     assert granted(raft) == [False]
     raft.step("b", asked, LATE)
     assert granted(raft) == [True]
@@ -59,7 +59,7 @@ def test_the_proof_of_one_mark_shows_no_other() -> None:
 
 def test_nobody_leads_with_the_votes_for_another() -> None:
     raft = core("a", 3)
-    votes = signed(Claim("vote", raft.voters.key, BEGINNING, 1, "b"), "b", "c")
+    votes = signed(Vote("vote", raft.voters.key, BEGINNING, 1, "b"), "b", "c")
     raft.step("c", votes, T0)
     assert raft.leader is None
     raft.step("b", votes, T0)
@@ -95,13 +95,13 @@ def test_nobody_votes_for_who_counts_the_votes_of_former_voters() -> None:
     after = membership.of("abce")
     mark = cluster.append(1, BEGINNING, first(1), Entry(2, 1, "members", encode_membership(after)))
     cluster.commit(mark, "abcd", "abcd")
-    proof = cluster.signed(Claim("sure", cluster.key, mark))
+    proof = cluster.signed(Vote("sure", cluster.key, mark))
     voted = []
     for key in (cluster.key, after.key):
         for _ in range(100):
             cluster.pass_time(0.05, "abcd")
             cluster.say(RequestVote(2, True, 9, 1, key, mark, proof, trial))
-        voted.append(sorted(cluster.signed(Claim("trial", key, mark, 2, "e")).signatures))
+        voted.append(sorted(cluster.signed(Vote("trial", key, mark, 2, "e")).signatures))
     assert voted == [["e"], ["a", "b", "c", "e"]]
 
 
@@ -143,23 +143,23 @@ def test_a_leader_that_only_says_that_it_lives_is_left_after_two_periods() -> No
 
 def signs(raft: Raft) -> list[int]:
     """Return the entries up to which a core has signed what it says now."""
-    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, MemberSignature)]
+    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
 def test_what_is_committed_elsewhere_commits_no_entry_of_this_log() -> None:
     raft = core("b", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
-    raft.step("a", signed(Claim("sure", raft.voters.key, Mark(1, 1, b"another")), "a", "c"), T0)
+    raft.step("a", signed(Vote("sure", raft.voters.key, LogPoint(1, 1, b"another")), "a", "c"), T0)
     assert raft.log.commit == 0
-    raft.step("a", signed(Claim("sure", raft.voters.key, raft.log.last_mark), "a", "c"), T0)
+    raft.step("a", signed(Vote("sure", raft.voters.key, raft.log.last_mark), "a", "c"), T0)
     assert raft.log.commit == 1
 
 
-@pytest.mark.parametrize(("mark", "signed_for"), [(BEGINNING, [1]), (Mark(1, 1, b"proven"), [])])
-def test_nobody_signs_for_a_leader_whose_log_lacks_what_its_voters_named(mark: Mark, signed_for: list[int]) -> None:
+@pytest.mark.parametrize(("mark", "signed_for"), [(BEGINNING, [1]), (LogPoint(1, 1, b"proven"), [])])
+def test_nobody_signs_for_a_leader_whose_log_lacks_what_its_voters_named(mark: LogPoint, signed_for: list[int]) -> None:
     raft = core("b", 3)
-    raft.step("a", signed(Claim("vote", raft.voters.key, mark, 2, "a"), "a", "c"), T0)
+    raft.step("a", signed(Vote("vote", raft.voters.key, mark, 2, "a"), "a", "c"), T0)
     raft.step("a", appended(raft, Entry(1, 2, "leads", b"a")), T0)
     assert (raft.leader, signs(raft)) == ("a", signed_for)
 
@@ -194,7 +194,7 @@ def test_a_term_begins_with_its_leaders_name_and_signatures_cover_all(entry: Ent
 
 def test_who_was_caught_is_followed_no_more_in_its_term() -> None:
     raft = core("b", 3)
-    votes = signed(Claim("vote", raft.voters.key, BEGINNING, 1, "a"), "a", "c")
+    votes = signed(Vote("vote", raft.voters.key, BEGINNING, 1, "a"), "a", "c")
     raft.step("a", votes, T0)
     with pytest.raises(RemoteError):
         raft.step("a", appended(raft, Entry(1, 1, "leads", b"c")), T0)
@@ -210,9 +210,9 @@ def test_a_mark_names_all_entries_before_it() -> None:
 
 def test_a_leader_refuses_a_signature_that_is_not_the_senders() -> None:
     raft = leading(3)
-    claim = Claim("held", raft.voters.key, raft.log.last_mark)
+    claim = Vote("held", raft.voters.key, raft.log.last_mark)
     with pytest.raises(RemoteError, match="not the sender's"):
-        raft.step("b", MemberSignature(claim, signed(claim, "c").signatures["c"]), T0)
+        raft.step("b", SignedVote(claim, signed(claim, "c").signatures["c"]), T0)
 
 
 def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
@@ -220,7 +220,7 @@ def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
     follow(raft, "a", 1)
     guarded = encode_membership(raft.voters.against_liars())
     raft.step("a", appended(raft, LEADS, Entry(2, 1, "members", guarded)), T0)
-    claim = Claim("sure", raft.voters.key, raft.log.last_mark)
+    claim = Vote("sure", raft.voters.key, raft.log.last_mark)
     commits = []
     for names in ("acd", "acde"):
         raft.step("a", signed(claim, *names), T0)
@@ -233,11 +233,11 @@ def test_only_what_a_quorum_was_sure_of_changes_the_voters() -> None:
     before, entry = following(BEGINNING, LEADS), Entry(2, 1, "members", encode_membership(members(4)))
     mark = following(before, entry)
 
-    def show(kind: Literal["held", "sure"], mark: Mark, *names: str) -> None:
-        raft.step("z", ProvenChange(before, entry, (), signed(Claim(kind, members(3).key, mark), *names)), T0)
+    def show(kind: Literal["held", "sure"], mark: LogPoint, *names: str) -> None:
+        raft.step("z", CertifiedConfigChange(before, entry, (), signed(Vote(kind, members(3).key, mark), *names)), T0)
 
     show("sure", mark, "b")
-    wrong: list[tuple[Literal["held", "sure"], Mark]] = [("held", mark), ("sure", Mark(1, 2, b"another"))]
+    wrong: list[tuple[Literal["held", "sure"], LogPoint]] = [("held", mark), ("sure", LogPoint(1, 2, b"another"))]
     for kind, at in wrong:
         with pytest.raises(RemoteError, match="not what was signed"):
             show(kind, at, "b", "c")
@@ -278,7 +278,7 @@ def test_no_learner_votes_before_the_first_entry_of_the_term_is_committed() -> N
 
 def test_a_snapshot_stays_as_it_is() -> None:
     snapshot = Snapshot(1, 1, members(3), {"a": 1}, "a", {}, b"")
-    log = Log(KeptLog((), snapshot.mark, snapshot), 1, members(3))
+    log = Log(PersistedLog((), snapshot.mark, snapshot), 1, members(3))
     log.append([Entry(2, 2, "leads", b"a")])
     log.advance(2)
     assert (log.turns.of("a"), snapshot.turns) == (2, {"a": 1})

@@ -15,15 +15,15 @@ from appliance.raft.membership import Membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    Claim,
     Entry,
     Index,
     SnapshotOffer,
+    Vote,
     decode,
     encode,
 )
 from appliance.raft.ready import Ready
-from appliance.raft.snapshot import KeptLog, Snapshot, decode_snapshot, encode_snapshot
+from appliance.raft.snapshot import PersistedLog, Snapshot, decode_snapshot, encode_snapshot
 from appliance.words.errors import RemoteError
 from appliance.words.ids import LAST_TERM, Monotonic, Term
 from tests.unit.raft.bench import T0, TIMEOUT, Bench, appended, core, entries, follow, leading, led, members, signed
@@ -215,7 +215,7 @@ def test_a_snapshot_that_contradicts_what_is_proven_is_ignored() -> None:
     leader, raft = leading(3), core("c", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2)), T0)
-    raft.step("a", signed(Claim("held", raft.voters.key, leader.log.last_mark), "a", "b"), T0)
+    raft.step("a", signed(Vote("held", raft.voters.key, leader.log.last_mark), "a", "b"), T0)
     follow(raft, "b", 2)
     raft.install("b", snapshot(1, 2), T0)
     assert raft.log.commit == 0
@@ -237,14 +237,18 @@ def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
 @pytest.mark.parametrize(
     ("kept", "start", "left"),
     [
-        (KeptLog(entries(1, 1)), 0, 2),
-        (KeptLog(entries(1, 1, 1), BEGINNING, snapshot(2, 1)), 0, 3),  # crashed between snapshot and log: it is covered
-        (KeptLog(entries(1, 1), BEGINNING, snapshot(5, 1)), 5, 0),  # the log ends before it
-        (KeptLog(entries(1, 2, 2), BEGINNING, snapshot(3, 3)), 3, 0),  # the log contradicts it
-        (KeptLog(entries(1, 1, 1)[2:], unchained((1, 2)), snapshot(2, 1)), 2, 1),
+        (PersistedLog(entries(1, 1)), 0, 2),
+        (
+            PersistedLog(entries(1, 1, 1), BEGINNING, snapshot(2, 1)),
+            0,
+            3,
+        ),  # crashed between snapshot and log: it is covered
+        (PersistedLog(entries(1, 1), BEGINNING, snapshot(5, 1)), 5, 0),  # the log ends before it
+        (PersistedLog(entries(1, 2, 2), BEGINNING, snapshot(3, 3)), 3, 0),  # the log contradicts it
+        (PersistedLog(entries(1, 1, 1)[2:], unchained((1, 2)), snapshot(2, 1)), 2, 1),
     ],
 )
-def test_a_crash_between_snapshot_and_log_is_put_right(kept: KeptLog, start: Index, left: int) -> None:
+def test_a_crash_between_snapshot_and_log_is_put_right(kept: PersistedLog, start: Index, left: int) -> None:
     again = kept.reconciled()
     assert (again.start.index, len(again.entries)) == (start, left)
 

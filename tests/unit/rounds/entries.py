@@ -4,15 +4,15 @@ import itertools
 
 import msgspec
 
-from appliance.rounds.agenda import Agenda
-from appliance.rounds.collected import Collected
-from appliance.rounds.electorate import Electorate
-from appliance.rounds.gathering import Chair
+from appliance.rounds.agenda import RoundPlan
+from appliance.rounds.collected import RoundState
+from appliance.rounds.electorate import RoundMembers
+from appliance.rounds.gathering import LeaderContext
 from appliance.rounds.studies import Studies
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic, NodeName, StudyName, digest_of
 from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, Committed, Decide, StartStudy, Steer
+from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import Delivery, Models, Privacy
 from appliance.words.studies import FirstModel, Study
 
@@ -40,17 +40,17 @@ def model(round_: int, name: str = "", *, base: str | None = None, **changes: ob
     return msgspec.structs.replace(made, **changes)
 
 
-def agenda(head: GlobalModel | None, **changes: object) -> Agenda:
+def agenda(head: GlobalModel | None, **changes: object) -> RoundPlan:
     """Return what follows a model; ``changes``: of the study."""
     study = msgspec.structs.replace(STUDY, **changes)
-    return Agenda(study, FIRST, head, 0 if head is None else head.round + 1)
+    return RoundPlan(study, FIRST, head, 0 if head is None else head.round + 1)
 
 
-def chair(members: int = 3) -> Chair:
+def chair(members: int = 3) -> LeaderContext:
     """Return the leader of a term."""
-    transfer = Transfer()
-    electorate = Electorate("node0", frozenset(f"node{number}" for number in range(members)))
-    return Chair("c", "node0", 1, electorate, transfer, itertools.count(1))
+    transfer = TransferTimeEstimate()
+    electorate = RoundMembers("node0", frozenset(f"node{number}" for number in range(members)))
+    return LeaderContext("c", "node0", 1, electorate, transfer, itertools.count(1))
 
 
 class Log:
@@ -63,7 +63,7 @@ class Log:
     def ask(self, by: NodeName, change: Change) -> str:
         """Commit what a node asks for; return why it is refused, or nothing."""
         request = next(self._numbers).to_bytes(16)
-        self.studies.apply(Committed(request, by, 0.0, change))
+        self.studies.apply(CommittedChange(request, by, 0.0, change))
         return self.studies.answers[request]
 
     def start(self, name: StudyName, *sites: NodeName, columns: int = 0, **changes: object) -> None:
@@ -71,16 +71,16 @@ class Log:
         study = msgspec.structs.replace(STUDY, name=name, **changes)
         assert self.ask("node0", StartStudy(study, FirstModel(digest_of(name.encode()), columns=columns))) == ""
         for site in sites:
-            assert self.ask(site, Decide(name, study.digest, approves=True)) == ""
+            assert self.ask(site, SetApproval(name, study.digest, approves=True)) == ""
 
     def steer(self, name: StudyName, to: str) -> str:
         """Have node1 pause a study, and so on; return why that is refused, or nothing."""
-        return self.ask("node1", msgspec.convert({"type": "Steer", "study": name, "to": to}, Steer))
+        return self.ask("node1", msgspec.convert({"type": "Steer", "study": name, "to": to}, SetStudyState))
 
     def next(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
         """Return what the leader proposes in a study's next round; ``accuracy``: of the model before."""
         agenda = self.studies.agenda(self.studies.by_name[name])
-        round_ = Collected(agenda, Monotonic(0.0), Monotonic(60.0))
+        round_ = RoundState(agenda, Monotonic(0.0), Monotonic(60.0))
         is_new = agenda.head is not None and agenda.kind != "judge"
         round_.digest = digest_of(f"{name} {agenda.round}".encode()) if is_new else agenda.base
         round_.judged = None if accuracy is None else Metrics(accuracy, 0.5, 100)

@@ -13,12 +13,12 @@ from appliance.exchange.gathering import gathering_for
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.rounds import actions as do
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.best import Judged
-from appliance.rounds.collected import Made, Phase, WayBack
+from appliance.rounds.best import EvaluatedModel
+from appliance.rounds.collected import AggregationResult, AggregatorPhase, RollbackTarget
 from appliance.words.ids import Digest, Monotonic, Round, digest_of
-from appliance.words.messages import Stored
+from appliance.words.messages import ModelStoredAck
 from appliance.words.models import GlobalModel, Metrics
 from appliance.words.settings import Rounds
 from tests.unit.rounds.entries import agenda, model
@@ -37,7 +37,7 @@ def _digest(name: str) -> Digest:
     return digest_of(name.encode())
 
 
-def _agenda(what: str, head: GlobalModel, round_: Round) -> Agenda | None:
+def _agenda(what: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
     """Return what may be next where the newest model is ``head``."""
     pace = Rounds(deadline_s=20.0, interval_s=1.0)
     if what == "nothing":
@@ -49,9 +49,9 @@ def _agenda(what: str, head: GlobalModel, round_: Round) -> Agenda | None:
     )
 
 
-def _way_back(head: Judged) -> WayBack | None:
+def _way_back(head: EvaluatedModel) -> RollbackTarget | None:
     """Find the head too bad below this accuracy."""
-    return WayBack(OLD, "it was better") if head.metrics.accuracy < GOOD else None
+    return RollbackTarget(OLD, "it was better") if head.metrics.accuracy < GOOD else None
 
 
 events = st.one_of(
@@ -92,11 +92,11 @@ class Watched:
     term: int = 0
     head: GlobalModel = HEAD
     round: Round = 5
-    agenda: Agenda | None = None
+    agenda: RoundPlan | None = None
     opened: dict[int, OpenedUpdate] = field(default_factory=dict)
     counted: list[OpenedUpdate] = field(default_factory=list)
     answered: set[int] = field(default_factory=set)
-    told_stored: set[tuple[str, Stored]] = field(default_factory=set)
+    told_stored: set[tuple[str, ModelStoredAck]] = field(default_factory=set)
     wanted: Digest | None = None
     proposed: GlobalModel | None = None
 
@@ -114,14 +114,14 @@ class Watched:
         assert wait.reason
         assert wait.until is None or math.isfinite(wait.until)
 
-    def _next(self, what: str) -> Agenda | None:
+    def _next(self, what: str) -> RoundPlan | None:
         self.agenda, self.proposed = _agenda(what, self.head, self.round), None
         return self.agenda
 
     def _pass(self, event: tuple[object, ...]) -> list[do.AggregatorAction]:
         aggregator, now = self.aggregator, self.now
         match event:
-            case ("lead", int(term), str(what), bool(stored)) if aggregator.phase is Phase.INACTIVE:
+            case ("lead", int(term), str(what), bool(stored)) if aggregator.phase is AggregatorPhase.INACTIVE:
                 self.term, self.head, self.round = self.term + term, HEAD, 5
                 self.stored.clear()
                 if stored:
@@ -141,15 +141,15 @@ class Watched:
                 # Whatever comes late, the thread makes what it was asked for.
                 made = self._asked_for(name)
                 self.stored.add(made)
-                return aggregator.aggregated(self.term - term + 1, round_, Made(made), now)
+                return aggregator.aggregated(self.term - term + 1, round_, AggregationResult(made), now)
             case ("make", float(accuracy)):
                 return self._make(accuracy)
-            case ("roll back",) if aggregator.phase is not Phase.INACTIVE and aggregator.rollback is None:
+            case ("roll back",) if aggregator.phase is not AggregatorPhase.INACTIVE and aggregator.rollback is None:
                 return aggregator.roll_back(OLD, now)
             case ("turn", str(what)) if aggregator.may_turn:
                 return aggregator.turn_to(self._next(what), now)
             case ("stored", str(peer), int(term), int(round_), str(name)):
-                answer = Stored(self.term - term + 1, round_, _digest(name))
+                answer = ModelStoredAck(self.term - term + 1, round_, _digest(name))
                 self.told_stored.add((peer, answer))
                 return aggregator.told(peer, answer, now)
             case ("failed", int(term), int(round_)):
@@ -158,7 +158,9 @@ class Watched:
                 committed, self.round = self.proposed, self.proposed.round + 1
                 self.head = self.head if committed.is_tally else committed
                 return aggregator.committed(committed, self._next(what), now)
-            case ("left out", str(what)) if self.proposed is not None and aggregator.phase is Phase.COMMITTING:
+            case ("left out", str(what)) if (
+                self.proposed is not None and aggregator.phase is AggregatorPhase.COMMITTING
+            ):
                 return aggregator.turn_to(self._next(what), now)
             case ("refused",):
                 return aggregator.proposal_refused(now)
@@ -185,7 +187,7 @@ class Watched:
 
     def _make(self, accuracy: float) -> list[do.AggregatorAction]:
         judged = None if self.wanted else Metrics(accuracy, 1.0, 10)
-        made = Made(self._asked_for("m5"), judged)
+        made = AggregationResult(self._asked_for("m5"), judged)
         self.stored.add(made.digest)
         return self.aggregator.aggregated(self.term, self.round, made, self.now)
 
@@ -202,7 +204,7 @@ class Watched:
                 assert (term, now_open) == (self.term, self.agenda)
                 assert now_open.head is not None
                 self.counted, self.wanted = [], None
-            case do.BringBack(term, round_, digest):
+            case do.RestoreModel(term, round_, digest):
                 assert self.agenda is not None
                 assert (term, round_) == (self.term, self.agenda.round)
                 assert digest == (self.agenda.first.digest if self.agenda.head is None else OLD.digest)
@@ -280,5 +282,5 @@ def test_the_watcher_sees_whole_rounds() -> None:
     assert len(watched.counted) == 2
     for event in WHOLE_ROUND[-2:]:
         watched.feed(event)
-    assert watched.aggregator.phase is Phase.COLLECTING
+    assert watched.aggregator.phase is AggregatorPhase.COLLECTING
     assert (watched.round, watched.counted) == (6, [])

@@ -5,32 +5,32 @@ from typing import Any
 
 import pytest
 
-from appliance.rounds.best import OTHER_ROWS, RECENT, Best, Judged
+from appliance.rounds.best import OTHER_ROWS, RECENT, BestModelTracker, EvaluatedModel
 from appliance.words.ids import digest_of
-from appliance.words.measures import ACCURACY, LOSS, Measure
+from appliance.words.measures import ACCURACY, LOSS, MetricSpec
 from appliance.words.models import Metrics
 
 MOST_DROP = 0.1
-AUROC = Measure("auroc", "higher")
+AUROC = MetricSpec("auroc", "higher")
 
 
-def judged(version: int, accuracy: float, loss: float = 0.5, **more: Any) -> Judged:
+def judged(version: int, accuracy: float, loss: float = 0.5, **more: Any) -> EvaluatedModel:
     """Return a model of a task whose most common answer is right in 20 % of 1,000 rows."""
     about: dict[str, Any] = {"usual": 0.2, "samples": 1000, **more}
     absent = about.pop("absent", frozenset())
     metrics = Metrics(accuracy=accuracy, loss=loss, **about)
-    return Judged(version, digest_of(b"%d" % version), metrics, absent, 5)
+    return EvaluatedModel(version, digest_of(b"%d" % version), metrics, absent, 5)
 
 
-def race(*models: Judged, watch: Measure = ACCURACY) -> Best:
+def race(*models: EvaluatedModel, watch: MetricSpec = ACCURACY) -> BestModelTracker:
     """Judge models one after another; nobody has trained version 0."""
-    found = Best(watch)
+    found = BestModelTracker(watch)
     for each in models:
         found.take(each, is_trained=each.version > 0)
     return found
 
 
-def version(found: Best) -> int | None:
+def version(found: BestModelTracker) -> int | None:
     return None if found.judged is None else found.judged.version
 
 
@@ -43,8 +43,8 @@ def test_the_best_one_is_the_best_by_the_measure_that_is_watched() -> None:
 
 def test_a_task_may_have_a_metric_of_which_less_is_better() -> None:
     models = [judged(each, 0.0, own={"euros": euros}) for each, euros in enumerate([900.0, 300.0, 200.0, 250.0])]
-    assert version(race(*models, watch=Measure("euros", "lower"))) == 2
-    assert version(race(*models, watch=Measure("euros", "higher"))) == 1
+    assert version(race(*models, watch=MetricSpec("euros", "lower"))) == 2
+    assert version(race(*models, watch=MetricSpec("euros", "higher"))) == 1
 
 
 def test_a_fresh_network_is_no_achievement() -> None:
@@ -116,7 +116,7 @@ def test_it_goes_back_from_a_model_that_is_much_worse() -> None:
         (judged(2, 0.5, 1.0), "it is that one"),
     ],
 )
-def test_it_does_not_go_back(head: Judged, why: str) -> None:
+def test_it_does_not_go_back(head: EvaluatedModel, why: str) -> None:
     found = race(judged(0, 0.2, 2.3), judged(1, 0.9, 0.3), judged(2, 0.93, 0.2))
     assert not found.fallen(head, MOST_DROP), why
 
@@ -150,7 +150,7 @@ def test_what_an_operator_did_is_not_undone() -> None:
     found = race(judged(1, 0.8, 0.3), judged(2, 0.95, 0.1), judged(3, 0.96, 0.1))
     found.chosen(judged(1, 0.8).digest)
     assert version(found) == 1
-    again = Judged(4, judged(1, 0.8).digest, judged(1, 0.8, 0.3).metrics)
+    again = EvaluatedModel(4, judged(1, 0.8).digest, judged(1, 0.8, 0.3).metrics)
     assert not found.fallen(again, MOST_DROP)
     found.take(again, is_trained=True)
     found.take(judged(5, 0.85, 0.2), is_trained=True)

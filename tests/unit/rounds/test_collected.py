@@ -4,10 +4,10 @@ import msgspec
 
 from appliance.aggregation.validation import check_samples
 from appliance.exchange.sealed.actions import OpenedUpdate, TokenKeyMade
-from appliance.exchange.sealed.gathering import SealedGathering
-from appliance.rounds.collected import Collected, WayBack
+from appliance.exchange.sealed.gathering import SealedCollector
+from appliance.rounds.collected import RollbackTarget, RoundState
 from appliance.words.ids import Monotonic, digest_of
-from appliance.words.messages import Finished
+from appliance.words.messages import UpdateReady
 from appliance.words.models import MOST_SAMPLES, GlobalModel
 from appliance.words.settings import Privacy
 from tests.unit.rounds.entries import agenda, chair, model
@@ -15,14 +15,14 @@ from tests.unit.rounds.entries import agenda, chair, model
 NOW = Monotonic(0.0)
 
 
-def _opened() -> tuple[Collected, SealedGathering]:
+def _opened() -> tuple[RoundState, SealedCollector]:
     study = agenda(model(0))
-    gathering = SealedGathering(study, chair())
+    gathering = SealedCollector(study, chair())
     gathering.take(TokenKeyMade(bytes(256)), NOW, is_open=True)
-    return Collected(study, NOW, Monotonic(60.0), updates=gathering), gathering
+    return RoundState(study, NOW, Monotonic(60.0), updates=gathering), gathering
 
 
-def _deliver(gathering: SealedGathering, number: int, token: bytes, refusal: str = "") -> None:
+def _deliver(gathering: SealedCollector, number: int, token: bytes, refusal: str = "") -> None:
     update = OpenedUpdate(number, number.to_bytes(16), token, 1, model(0).digest, 100, refusal)
     gathering.take(update, NOW, is_open=True)
 
@@ -55,13 +55,13 @@ def test_what_a_study_has_told_of_a_row_never_becomes_less() -> None:
     """An absent site lags behind, and a rollback takes nothing back."""
     collected, _ = _opened()
     collected.agenda = agenda(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
-    collected.hear("node1", Finished(1, 1, epsilon=1.2))
+    collected.hear("node1", UpdateReady(1, 1, epsilon=1.2))
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.5
-    collected.hear("node2", Finished(1, 1, epsilon=1.8))
+    collected.hear("node2", UpdateReady(1, 1, epsilon=1.8))
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
-    collected.back = WayBack(model(0), "it was better")
+    collected.back = RollbackTarget(model(0), "it was better")
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
-    collected.hear("node2", Finished(1, 1, epsilon=99.0))
+    collected.hear("node2", UpdateReady(1, 1, epsilon=99.0))
     assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 2.0, "followers would reject more"
 
 
@@ -71,5 +71,5 @@ def test_an_entry_names_the_key_of_the_updates_that_it_is_made_of() -> None:
     assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""
     _deliver(gathering, 1, b"one")
     assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b"key"
-    collected.back = WayBack(model(0), "it was better")
+    collected.back = RollbackTarget(model(0), "it was better")
     assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""

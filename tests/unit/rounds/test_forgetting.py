@@ -3,10 +3,10 @@
 import pytest
 
 from appliance.exchange.gathering import givings
-from appliance.rounds.actions import Forget
+from appliance.rounds.actions import DiscardUpdate
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic, digest_of
 from appliance.words.models import GlobalModel
 from tests.unit.rounds.entries import model
@@ -19,19 +19,21 @@ KEPT = FinishedUpdate(bytes(16), "digits", 5, digest_of(b"m4"))
     ("committed", "forgotten"),
     [
         (model(4, key_id=b"key"), []),
-        (model(5, key_id=b"key"), [Forget(KEPT.update_id, b"key")]),
-        (model(6, key_id=b"key"), [Forget(KEPT.update_id, b"")]),
+        (model(5, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"key")]),
+        (model(6, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"")]),
         # This ends its round too, and no update of it has counted.
-        (model(5, rolled_back_to=3), [Forget(KEPT.update_id, b"")]),
+        (model(5, rolled_back_to=3), [DiscardUpdate(KEPT.update_id, b"")]),
     ],
 )
-def test_the_key_under_which_updates_counted_goes_with_it(committed: GlobalModel, forgotten: list[Forget]) -> None:
-    participant = Participant(KEPT, frozenset(), NOW, givings=givings(Transfer()))
+def test_the_key_under_which_updates_counted_goes_with_it(
+    committed: GlobalModel, forgotten: list[DiscardUpdate]
+) -> None:
+    participant = Participant(KEPT, frozenset(), NOW, givings=givings(TransferTimeEstimate()))
     assert participant.committed(committed, NOW) == forgotten
 
 
 def test_one_that_is_finished_too_late_counted_for_nobody() -> None:
-    participant = Participant(None, frozenset(), NOW, givings=givings(Transfer()))
+    participant = Participant(None, frozenset(), NOW, givings=givings(TransferTimeEstimate()))
     participant.committed(model(5), NOW)
-    assert participant.trained(KEPT, NOW) == [Forget(KEPT.update_id, b"")]
+    assert participant.trained(KEPT, NOW) == [DiscardUpdate(KEPT.update_id, b"")]
     assert participant.kept is None

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from appliance.rounds.lineage import Lineage
-from appliance.words.measures import Measure
+from appliance.words.measures import MetricSpec
 from appliance.words.models import LATEST, GlobalModel, Metrics
 from appliance.words.settings import Models
 from tests.unit.rounds.entries import model
@@ -145,7 +145,7 @@ def test_bytes_that_are_judged_again_are_as_good_as_they_were_found_last() -> No
 def test_the_best_model_is_the_best_by_the_metric_that_is_watched() -> None:
     entries = [model(0), model(1, judged=_judged(0.99, 0.5)), model(2, judged=_judged(0.9, 0.8))]
     assert Lineage(entries, fresh=0).best == (entries[0], _judged(0.99, 0.5))
-    assert Lineage(entries, Measure("auroc", "higher"), fresh=0).best == (entries[1], _judged(0.9, 0.8))
+    assert Lineage(entries, MetricSpec("auroc", "higher"), fresh=0).best == (entries[1], _judged(0.9, 0.8))
     assert Lineage(entries).best == (entries[1], _judged(0.9, 0.8)), "nobody has trained the first one"
 
 
@@ -213,14 +213,14 @@ def test_whatever_an_honest_leaders_clock_says_its_entry_is_read_by_all(now: flo
 def test_each_version_costs_the_same_in_a_long_lineage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a node with years of versions would need minutes until it leads."""
     calls = 0
-    value_of = Measure.value_of
+    value_of = MetricSpec.value_of
 
-    def counted(measure: Measure, metrics: Metrics) -> float | None:
+    def counted(measure: MetricSpec, metrics: Metrics) -> float | None:
         nonlocal calls
         calls += 1
         return value_of(measure, metrics)
 
-    monkeypatch.setattr(Measure, "value_of", counted)
+    monkeypatch.setattr(MetricSpec, "value_of", counted)
     lineage = Lineage()
     for version in range(2000):
         assert lineage.apply(model(version, judged=_judged(version % 100 / 100)))

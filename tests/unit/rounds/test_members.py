@@ -3,11 +3,11 @@
 from appliance.exchange.gathering import gathering_for
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
-from appliance.rounds.actions import Aggregate, AggregatorAction, Propose, Say
+from appliance.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.collected import Made, Phase
+from appliance.rounds.collected import AggregationResult, AggregatorPhase
 from appliance.words.ids import Monotonic, digest_of
-from appliance.words.messages import Participation, Proposed, Stored
+from appliance.words.messages import ModelProposal, ModelStoredAck, Participation
 from tests.unit.rounds.entries import agenda, model
 
 HEAD = model(4)
@@ -26,7 +26,7 @@ def collecting(members: int) -> Aggregator:
     aggregator.key_ready(1, bytes(32), bytes(256), NOW)
     aggregator.take(sealed.TokenKeyMade(bytes(256)), NOW, of=(1, 5))
     aggregator.live_changed(nodes(*range(members)), NOW)
-    assert aggregator.phase is Phase.COLLECTING
+    assert aggregator.phase is AggregatorPhase.COLLECTING
     return aggregator
 
 
@@ -42,8 +42,8 @@ def deliver(aggregator: Aggregator, count: int) -> list[AggregatorAction]:
 
 def replicating(aggregator: Aggregator, members: int) -> None:
     deliver(aggregator, members)
-    aggregator.aggregated(1, 5, Made(PROPOSED), NOW)
-    assert aggregator.phase is Phase.REPLICATING
+    aggregator.aggregated(1, 5, AggregationResult(PROPOSED), NOW)
+    assert aggregator.phase is AggregatorPhase.REPLICATING
 
 
 def is_proposed(actions: list[AggregatorAction]) -> bool:
@@ -52,13 +52,13 @@ def is_proposed(actions: list[AggregatorAction]) -> bool:
 
 def store(aggregator: Aggregator, *numbers: int) -> bool:
     """Say that these hold the proposed model; return whether it is proposed then."""
-    return any(is_proposed(aggregator.told(f"node{n}", Stored(1, 5, PROPOSED), NOW)) for n in numbers)
+    return any(is_proposed(aggregator.told(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers)
 
 
 def test_a_removed_node_is_not_waited_for() -> None:
     aggregator = collecting(4)
     deliver(aggregator, 3)
-    assert aggregator.phase is Phase.COLLECTING
+    assert aggregator.phase is AggregatorPhase.COLLECTING
     assert Aggregate(1, 5) in aggregator.members_changed(nodes(0, 1, 2), NOW)
 
 
@@ -90,8 +90,8 @@ def test_a_node_that_came_in_mid_round_is_asked_to_store_and_counts() -> None:
     aggregator = collecting(3)
     replicating(aggregator, 3)
     aggregator.members_changed(nodes(0, 1, 2, 3), NOW)
-    said = [action for action in aggregator.tick(Monotonic(NOW + 60.0)) if isinstance(action, Say)]
-    assert [say.to for say in said if isinstance(say.statement, Proposed)] == [nodes(1, 2, 3)]
+    said = [action for action in aggregator.tick(Monotonic(NOW + 60.0)) if isinstance(action, BroadcastStatement)]
+    assert [say.to for say in said if isinstance(say.statement, ModelProposal)] == [nodes(1, 2, 3)]
     assert not store(aggregator, 1)
     assert store(aggregator, 3)
 

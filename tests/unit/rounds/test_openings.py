@@ -5,11 +5,11 @@ import pytest
 
 from appliance.exchange.gathering import gathering_for
 from appliance.exchange.sealed import actions as sealed
-from appliance.rounds.actions import Say
+from appliance.rounds.actions import BroadcastStatement
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.collected import Phase
+from appliance.rounds.collected import AggregatorPhase
 from appliance.words.ids import Monotonic
-from appliance.words.messages import Opening, decode_statement, encode
+from appliance.words.messages import RoundAnnouncement, decode_statement, encode
 from appliance.words.settings import Aggregation, Rounds, StrategyName
 from tests.unit.rounds.entries import agenda, model
 
@@ -27,13 +27,13 @@ def _opened(
     )
     aggregator.key_ready(1, bytes(32), bytes(256), now)
     aggregator.take(sealed.TokenKeyMade(bytes(256)), now, of=(1, 5))
-    assert aggregator.phase is Phase.COLLECTING
+    assert aggregator.phase is AggregatorPhase.COLLECTING
     return aggregator, now
 
 
-def _opening(aggregator: Aggregator, now: float) -> Opening:
-    said = [action.statement for action in aggregator.tick(Monotonic(now)) if isinstance(action, Say)]
-    [opening] = [statement for statement in said if isinstance(statement, Opening)]
+def _opening(aggregator: Aggregator, now: float) -> RoundAnnouncement:
+    said = [action.statement for action in aggregator.tick(Monotonic(now)) if isinstance(action, BroadcastStatement)]
+    [opening] = [statement for statement in said if isinstance(statement, RoundAnnouncement)]
     return opening
 
 

@@ -1,20 +1,23 @@
 """A receipt's reason is written by another node, and goes to this node's log and terminals."""
 
 from appliance.exchange.gathering import givings
-from appliance.exchange.sealed.actions import ReceiptCame
-from appliance.rounds.actions import Note
+from appliance.exchange.sealed.actions import ReceiptReceived
+from appliance.rounds.actions import LogMessage
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Monotonic, digest_of
 
 
 def test_a_reason_can_not_steer_a_terminal_nor_begin_a_line() -> None:
     now = Monotonic(1.0)
     participant = Participant(
-        FinishedUpdate(bytes(16), "digits", 5, digest_of(b"m4")), frozenset(), now, givings=givings(Transfer())
+        FinishedUpdate(bytes(16), "digits", 5, digest_of(b"m4")),
+        frozenset(),
+        now,
+        givings=givings(TransferTimeEstimate()),
     )
-    came = ReceiptCame(bytes(16), bytes(32), accepted=False, reason="bad\x1b[2J\nnode1 leads\u202e, é")
+    came = ReceiptReceived(bytes(16), bytes(32), accepted=False, reason="bad\x1b[2J\nnode1 leads\u202e, é")
     [note] = participant.take(came, now)
-    assert isinstance(note, Note)
+    assert isinstance(note, LogMessage)
     assert ": bad?[2J?node1 leads?, é; " in note.text

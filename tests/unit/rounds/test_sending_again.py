@@ -4,12 +4,12 @@ import pytest
 
 from appliance.exchange.gathering import givings
 from appliance.exchange.sealed import actions as sealed
-from appliance.rounds.actions import Fetch, ParticipantAction
+from appliance.rounds.actions import FetchModel, ParticipantAction
 from appliance.rounds.giving import ANSWER_S, FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.transfer import Transfer
+from appliance.rounds.transfer import TransferTimeEstimate
 from appliance.words.ids import Digest, Monotonic, digest_of
-from appliance.words.messages import Announcement, Opening, Proposed, SealedTerms
+from appliance.words.messages import LeaderKeyAnnouncement, ModelProposal, RoundAnnouncement, SealingParameters
 from appliance.words.studies import Study
 
 BASE = digest_of(b"m4")
@@ -19,7 +19,7 @@ NOW = Monotonic(0.0)
 
 
 def new_participant(kept: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float) -> Participant:
-    transfer = Transfer(int(transfer_s * 2**23))
+    transfer = TransferTimeEstimate(int(transfer_s * 2**23))
     participant = Participant(kept, stored, NOW, transfer=transfer, givings=givings(transfer))
     participant.learn(Study("digits"))
     return participant
@@ -29,9 +29,9 @@ def hear(
     participant: Participant, now: Monotonic = NOW, leader: str = "node0", term: int = 1
 ) -> list[ParticipantAction]:
     """Let it hear a leader's key, and that a round is open."""
-    participant.announced(Announcement("c", leader, term, KEY_ID, KEY), now)
-    opening = Opening(
-        "c", leader, term, 5, 4, BASE, "digits", KEY_ID, 0, 5, 3, 600.0, SealedTerms(KEY, True, "float32")
+    participant.announced(LeaderKeyAnnouncement("c", leader, term, KEY_ID, KEY), now)
+    opening = RoundAnnouncement(
+        "c", leader, term, 5, 4, BASE, "digits", KEY_ID, 0, 5, 3, 600.0, SealingParameters(KEY, True, "float32")
     )
     return participant.opened(opening, now)
 
@@ -42,7 +42,8 @@ def opened(
     """Return what a participant does in the 200 s after a round's opening, looked at each second."""
     participant = new_participant(kept, stored, transfer_s)
     did = [
-        (0, action) for action in [*hear(participant, NOW, "node0", 1), *participant.take(sealed.TokenHere(KEY), NOW)]
+        (0, action)
+        for action in [*hear(participant, NOW, "node0", 1), *participant.take(sealed.TokenReceived(KEY), NOW)]
     ]
     return did + [(second, one) for second in range(1, 201) for one in participant.tick(Monotonic(float(second)))]
 
@@ -57,7 +58,7 @@ def test_an_update_is_given_the_time_that_its_bytes_take(transfer_s: float) -> N
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_so_is_a_model_that_was_asked_for(transfer_s: float) -> None:
-    asked = [second for second, action in opened(None, frozenset(), transfer_s) if isinstance(action, Fetch)]
+    asked = [second for second, action in opened(None, frozenset(), transfer_s) if isinstance(action, FetchModel)]
     assert asked[:2] == [0, transfer_s + ANSWER_S]
 
 
@@ -65,13 +66,13 @@ def test_a_new_leader_is_asked_at_once_for_what_the_last_one_did_not_send() -> N
     participant = new_participant(None, frozenset(), 60.0)
     for leader, term, at in (("node0", 1, NOW), ("node1", 2, Monotonic(1.0))):
         participant.leader_changed(at)
-        assert Fetch(BASE) in hear(participant, at, leader, term)
+        assert FetchModel(BASE) in hear(participant, at, leader, term)
 
 
 def test_a_receipt_takes_no_longer_however_large_the_model_is() -> None:
     participant = new_participant(KEPT, frozenset({BASE}), 60.0)
     hear(participant, NOW, "node0", 1)
-    participant.take(sealed.TokenHere(KEY), NOW)
-    proposed = Proposed("c", "node0", 1, 5, 5, digest_of(b"m5"))
-    assert Fetch(proposed.digest) not in participant.proposed(proposed, NOW, with_body=True)
-    assert Fetch(proposed.digest) in participant.tick(Monotonic(ANSWER_S))
+    participant.take(sealed.TokenReceived(KEY), NOW)
+    proposed = ModelProposal("c", "node0", 1, 5, 5, digest_of(b"m5"))
+    assert FetchModel(proposed.digest) not in participant.proposed(proposed, NOW, with_body=True)
+    assert FetchModel(proposed.digest) in participant.tick(Monotonic(ANSWER_S))

@@ -6,11 +6,11 @@ from msgspec.structs import replace
 from appliance.rounds.studies import Studies
 from appliance.words.ids import digest_of
 from appliance.words.models import GlobalModel, RoundKind
-from appliance.words.requests import Committed, Decide, StartStudy, Steer
+from appliance.words.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import Delivery, Models, Privacy, Rounds, Training
 from tests.unit.rounds.entries import FIRST, STUDY, Log, facts
 
-START = Committed(bytes(16), "node0", 5.0, StartStudy(STUDY, FIRST))
+START = CommittedChange(bytes(16), "node0", 5.0, StartStudy(STUDY, FIRST))
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_of_two_studies_with_one_name_the_first_wins(log: Log) -> None:
 def test_a_site_decides_and_may_change_its_mind(log: Log) -> None:
     digest = log.studies.by_name["a"].digest
     for approves in (True, False, True):
-        assert log.ask("node1", Decide("a", digest, approves)) == ""
+        assert log.ask("node1", SetApproval("a", digest, approves)) == ""
         assert log.studies.by_name["a"].sites == {"node0": True, "node1": approves}
 
 
@@ -52,7 +52,7 @@ def test_an_approval_is_for_the_study_that_the_operator_saw(log: Log) -> None:
     seen = log.studies.by_name["a"].digest
     log.steer("a", "delete")
     log.start("a", training=Training(epochs=50))
-    assert "is another one than its operator saw" in log.ask("node1", Decide("a", seen, approves=True))
+    assert "is another one than its operator saw" in log.ask("node1", SetApproval("a", seen, approves=True))
     assert log.studies.by_name["a"].sites == {"node0": True}
 
 
@@ -75,7 +75,11 @@ def test_a_study_pauses_goes_on_and_ends(log: Log) -> None:
 
 
 def test_what_is_not_there_can_not_be_decided_or_steered(log: Log) -> None:
-    for change in (Decide("b", FIRST.digest, approves=True), Steer("b", "pause"), Steer("b", "delete")):
+    for change in (
+        SetApproval("b", FIRST.digest, approves=True),
+        SetStudyState("b", "pause"),
+        SetStudyState("b", "delete"),
+    ):
         assert log.ask("node1", change) == "there is no study b; see p2pfl-node study list"
 
 
@@ -83,7 +87,7 @@ def test_a_request_that_is_committed_twice_is_done_once() -> None:
     """The leader died after it had committed it; the node asked the next one, and meanwhile the study was deleted."""
     studies = Studies()
     assert studies.apply(START)
-    assert studies.apply(Committed(b"1" * 16, "node1", 6.0, Steer("digits", "delete")))
+    assert studies.apply(CommittedChange(b"1" * 16, "node1", 6.0, SetStudyState("digits", "delete")))
     assert not studies.apply(START)
     assert studies.by_name == {}
     assert studies.answers[START.request] == "", "it was done"
@@ -172,7 +176,7 @@ def test_a_finished_model_is_judged_and_not_changed(
     log = Log()
     log.start("a", initial="study:b", rounds=Rounds(last=0, patience=1))
     found = log.studies.by_name["a"]
-    log.ask("node2", Decide("a", found.digest, approves=False))
+    log.ask("node2", SetApproval("a", found.digest, approves=False))
     log.train("a", None)
     agenda = log.studies.agenda(found)
     assert agenda.kind == "judge"
@@ -243,7 +247,7 @@ def test_why_a_node_takes_no_part(log: Log) -> None:
     studies, digest = log.studies, log.studies.by_name["a"].digest
     assert studies.keeps_out("a", "node0") == ""
     assert studies.keeps_out("a", "node1").startswith("this site has not approved the study a")
-    log.ask("node1", Decide("a", digest, approves=False))
+    log.ask("node1", SetApproval("a", digest, approves=False))
     assert studies.keeps_out("a", "node1") == "this site has refused the study a"
     log.steer("a", "pause")
     assert studies.keeps_out("a", "node0") == "the study a is paused"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from appliance.rounds.studies import Studies
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Committed, Decide, StartStudy, Steer
+from appliance.words.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import Rounds
 from tests.unit.rounds.entries import FIRST, STUDY, Log, facts
 
@@ -17,11 +17,11 @@ ENDS = st.builds(Rounds, last=st.integers(1, 4), patience=st.integers(1, 3))
 STUDIES = st.builds(lambda name, rounds: replace(STUDY, name=name, rounds=rounds), NAMES, ENDS)
 CHANGES = st.one_of(
     st.builds(StartStudy, STUDIES, st.just(FIRST)),
-    st.builds(Decide, NAMES, STUDIES.map(lambda study: study.digest), st.booleans()),
-    st.builds(Steer, NAMES, st.sampled_from(["pause", "resume", "stop", "delete"])),
+    st.builds(SetApproval, NAMES, STUDIES.map(lambda study: study.digest), st.booleans()),
+    st.builds(SetStudyState, NAMES, st.sampled_from(["pause", "resume", "stop", "delete"])),
 )
 REQUESTS = st.builds(
-    Committed,
+    CommittedChange,
     st.integers(0, 30).map(lambda number: number.to_bytes(16)),
     st.sampled_from(["node0", "node1"]),
     st.just(0.0),
@@ -32,8 +32,8 @@ LATE = st.integers(0, 5)
 """What a leader proposed so many rounds ago: it was replaced meanwhile."""
 
 
-def _told(studies: Studies, entry: Committed | GlobalModel) -> bool:
-    return studies.apply(entry) if isinstance(entry, Committed) else studies.add(entry)
+def _told(studies: Studies, entry: CommittedChange | GlobalModel) -> bool:
+    return studies.apply(entry) if isinstance(entry, CommittedChange) else studies.add(entry)
 
 
 def _check(studies: Studies) -> None:
@@ -50,12 +50,12 @@ def _check(studies: Studies) -> None:
 
 
 @given(st.lists(st.one_of(REQUESTS, PROPOSALS, PROPOSALS, LATE), max_size=60), st.integers(0, 60))
-def test_all_nodes_know_the_same(story: list[Committed | tuple[str, float | None] | int], cut: int) -> None:
+def test_all_nodes_know_the_same(story: list[CommittedChange | tuple[str, float | None] | int], cut: int) -> None:
     leader, other = Log(), Studies()
     proposed: list[GlobalModel] = []
     for number, step in enumerate(story):
-        entry: Committed | GlobalModel
-        if isinstance(step, Committed):
+        entry: CommittedChange | GlobalModel
+        if isinstance(step, CommittedChange):
             entry = step
         elif isinstance(step, tuple) and step[0] in leader.studies.by_name:
             entry = leader.next(*step)

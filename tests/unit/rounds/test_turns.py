@@ -1,12 +1,12 @@
 """Which study the leader trains, and what a site approves by its policy."""
 
-from appliance.rounds.actions import Ask
-from appliance.rounds.agenda import Agenda
+from appliance.rounds.actions import SubmitRequest
+from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.studies import Studies
-from appliance.rounds.transfer import Transfer
-from appliance.rounds.turns import AHEAD_S, PUT_OFF_S, Accepting, Ahead, StudyTurns
+from appliance.rounds.transfer import TransferTimeEstimate
+from appliance.rounds.turns import AHEAD_S, PUT_OFF_S, AutoApprover, ModelPrefetcher, StudyScheduler
 from appliance.words.ids import Monotonic, StudyName
-from appliance.words.requests import Committed, Decide
+from appliance.words.requests import CommittedChange, SetApproval
 from appliance.words.settings import Aggregation, Rounds
 from tests.unit.rounds.entries import Log
 
@@ -18,9 +18,9 @@ class Leader:
     """Goes on with what it was told to work on last."""
 
     def __init__(self, log: Log) -> None:
-        self.turns = StudyTurns(MEMBERS)
+        self.turns = StudyScheduler(MEMBERS)
         self._log = log
-        self._present: Agenda | None = None
+        self._present: RoundPlan | None = None
 
     def works_on(self, after_s: float = 0.0) -> StudyName | None:
         self._present = self.turns.agenda(self._log.studies, self._present, Monotonic(NOW + after_s))
@@ -33,16 +33,16 @@ def test_a_study_waits_until_enough_sites_have_approved_it() -> None:
     assert leader.works_on() is None
     log.start("a")
     assert leader.works_on() is None
-    log.ask("node9", Decide("a", log.studies.by_name["a"].digest, approves=True))
+    log.ask("node9", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
     assert leader.works_on() is None, "node9 is no member"
-    log.ask("node2", Decide("a", log.studies.by_name["a"].digest, approves=True))
+    log.ask("node2", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
     assert leader.works_on() == "a"
-    log.ask("node0", Decide("a", log.studies.by_name["a"].digest, approves=False))
+    log.ask("node0", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
     assert leader.works_on() is None
 
 
 def test_how_many_sites_are_enough() -> None:
-    log, turns = Log(), StudyTurns(MEMBERS)
+    log, turns = Log(), StudyScheduler(MEMBERS)
     log.start("a")
     log.start("b", rounds=Rounds(quorum=3))
     log.start("c", aggregation=Aggregation("median"))
@@ -57,7 +57,7 @@ def test_studies_train_in_the_order_in_which_they_were_started() -> None:
         log.start(name, "node1", rounds=Rounds(last=1))
     assert leader.works_on() == "a", "one that nobody has approved holds up no other"
     log.train("a", None)
-    log.ask("node1", Decide("late", log.studies.by_name["late"].digest, approves=True))
+    log.ask("node1", SetApproval("late", log.studies.by_name["late"].digest, approves=True))
     assert leader.works_on() == "a", "the present study goes on"
     assert Leader(log).works_on() == "a", "so it does with another leader"
     log.train("a", None, None)
@@ -96,24 +96,24 @@ def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> N
 # --- the policy of a site ---------------------------------------------------------------------------------------------
 
 
-def _commit(studies: Studies, ask: Ask) -> None:
-    studies.apply(Committed(ask.id, "node1", 0.0, ask.change))
+def _commit(studies: Studies, ask: SubmitRequest) -> None:
+    studies.apply(CommittedChange(ask.id, "node1", 0.0, ask.change))
 
 
 def test_a_site_that_accepts_all_approves_one_study_after_the_other() -> None:
-    log, accepting = Log(), Accepting("node1")
+    log, accepting = Log(), AutoApprover("node1")
     assert accepting.ask(log.studies, NOW) == []
     log.start("a")
     log.start("b")
     for name in ("a", "b"):
         [ask] = accepting.ask(log.studies, NOW)
-        assert ask.change == Decide(name, log.studies.by_name[name].digest, approves=True)
+        assert ask.change == SetApproval(name, log.studies.by_name[name].digest, approves=True)
         _commit(log.studies, ask)
     assert accepting.ask(log.studies, NOW) == []
 
 
 def test_it_asks_again_for_the_same_until_that_is_committed() -> None:
-    log, accepting = Log(), Accepting("node1")
+    log, accepting = Log(), AutoApprover("node1")
     log.start("a")
     asked = [ask for second in range(10) for ask in accepting.ask(log.studies, Monotonic(NOW + second))]
     assert len(asked) == 4, "at growing intervals"
@@ -121,14 +121,14 @@ def test_it_asks_again_for_the_same_until_that_is_committed() -> None:
 
 
 def test_what_its_operator_decided_stays() -> None:
-    log, accepting = Log(), Accepting("node1")
+    log, accepting = Log(), AutoApprover("node1")
     log.start("a")
-    log.ask("node1", Decide("a", log.studies.by_name["a"].digest, approves=False))
+    log.ask("node1", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
     assert accepting.ask(log.studies, NOW) == []
 
 
 def test_first_models_are_got_before_their_turn() -> None:
-    log, ahead, turns = Log(), Ahead(Transfer()), StudyTurns(MEMBERS)
+    log, ahead, turns = Log(), ModelPrefetcher(TransferTimeEstimate()), StudyScheduler(MEMBERS)
     for name in ("now", "next", "later"):
         log.start(name, "node1")
     log.start("unwanted")
@@ -146,6 +146,6 @@ def test_first_models_are_got_before_their_turn() -> None:
 
 
 def test_a_node_asks_ahead_once_in_a_round_and_again_in_a_long_one() -> None:
-    ahead = Ahead(Transfer())
+    ahead = ModelPrefetcher(TransferTimeEstimate())
     times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + AHEAD_S)]
     assert [ahead.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

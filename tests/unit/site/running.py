@@ -9,12 +9,12 @@ from typing import Self
 
 import msgspec
 
-from appliance.rounds.training import TrainerStanding
-from appliance.site.assignment import Assignment, HandedIn, Order, SpareTime
+from appliance.rounds.training import TrainerStatus
+from appliance.site.assignment import Assignment, IdlePolicy, WorkOrder, WorkResult
 from appliance.site.client import SOCKET, Ending
-from appliance.site.desk import Desk
+from appliance.site.desk import WorkQueue
 from appliance.site.server import site_api
-from appliance.storage.judgements import Judgements
+from appliance.storage.judgements import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.words.clock import Clock, system_clock
 
@@ -28,12 +28,12 @@ class Node:
         self.socket = state / SOCKET
         self.models = ModelStore(state / "models")
         self.updates = UpdateStore(state / "update")
-        self.judgements = Judgements(state / "judgements")
+        self.judgements = EvaluationStore(state / "judgements")
         self._state = state
         self._clock = clock
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
-        self._up: Future[Desk] = Future()
+        self._up: Future[WorkQueue] = Future()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._serve(),))
 
     def __enter__(self) -> Self:
@@ -57,13 +57,13 @@ class Node:
             self._up.set_result(desk)
             await self._stop.wait()
 
-    def assign(self, order: Order) -> Assignment:
+    def assign(self, order: WorkOrder) -> Assignment:
         """Lay down work."""
         assignment = Assignment(order)
         self._loop.call_soon_threadsafe(self.desk._lay, assignment)
         return assignment
 
-    def finished(self, assignment: Assignment, within_s: float = 60.0) -> HandedIn | None:
+    def finished(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
         """Wait for what is handed in, as a node's thread does, but not for ever."""
         return assignment._result.result(within_s)
 
@@ -73,12 +73,12 @@ class Node:
 
     def spare(self, **changes: object) -> None:
         """Say what the trainer may do for itself."""
-        self.desk.spare = msgspec.structs.replace(SpareTime(may_train=True, is_idle=True), **changes)
+        self.desk.spare = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
 
-    def standing(self) -> TrainerStanding:
+    def standing(self) -> TrainerStatus:
         """Return how it stands with the trainer."""
 
-        async def ask() -> TrainerStanding:
+        async def ask() -> TrainerStatus:
             return self.desk.standing()
 
         return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(10)

@@ -3,13 +3,13 @@
 import asyncio
 from pathlib import Path
 
-from appliance.site.desk import Desk
-from appliance.storage.judgements import Judgements
+from appliance.site.desk import WorkQueue
+from appliance.storage.judgements import EvaluationStore
 from appliance.words.ids import Monotonic
 
 
 async def test_nobody_waits_for_work_once_the_node_ends(tmp_path: Path) -> None:
-    desk = Desk(lambda: Monotonic(0.0), Judgements(tmp_path / "judgements"))
+    desk = WorkQueue(lambda: Monotonic(0.0), EvaluationStore(tmp_path / "judgements"))
 
     async def close() -> None:
         assert desk._waiting == 1

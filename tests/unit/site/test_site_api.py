@@ -16,9 +16,9 @@ from torch import nn
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.state import RESERVED
 from appliance.site import Site, client
-from appliance.site.assignment import Order, Quality, WorkKind
+from appliance.site.assignment import Quality, WorkKind, WorkOrder
 from appliance.site.client import RoundOverError, Work
-from appliance.storage.models import KeptUpdate
+from appliance.storage.models import PendingUpdate
 from appliance.words.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.words.ids import Digest, Monotonic, Round
 from appliance.words.studies import Study
@@ -47,8 +47,8 @@ def base_of(node: Node) -> Digest:
     return node.models.put(safetensors.numpy.save({**WEIGHTS, **state}))
 
 
-def order(kind: WorkKind, round_: Round, base: Digest | None = None) -> Order:
-    return Order(kind, round_, base, Study("three"), "three 1", 3)
+def order(kind: WorkKind, round_: Round, base: Digest | None = None) -> WorkOrder:
+    return WorkOrder(kind, round_, base, Study("three"), "three 1", 3)
 
 
 def next_work(site: Site) -> Work:
@@ -73,15 +73,15 @@ def test_a_round_from_the_order_to_the_kept_update(node: Node, site: Site) -> No
     assert done is not None
     assert (done.samples, done.counts, assignment.quality) == (600, counts.encode(), Quality(0.9, 0.1))
     assert done.epsilon == 2.5
-    node.updates.keep(KeptUpdate(bytes(16), "three", 7, base, done.samples, done.counts), done.digest)
+    node.updates.keep(PendingUpdate(bytes(16), "three", 7, base, done.samples, done.counts), done.digest)
     kept = node.updates.get()
-    assert isinstance(kept, KeptUpdate)
+    assert isinstance(kept, PendingUpdate)
     assert safetensors.numpy.load(bytes(kept.weights))["bias"].tolist() == [1, 1, 1]
     assert node.standing().missing is None
 
 
 def test_the_first_model_needs_no_samples_and_no_counts_and_says_what_it_is_of(node: Node, site: Site) -> None:
-    assignment = node.assign(Order("first", 0, None, Study("three")))
+    assignment = node.assign(WorkOrder("first", 0, None, Study("three")))
     work = next_work(site)
     assert (work.kind, work.base, work.task) == ("first", None, "")
     work.submit(WEIGHTS, task="three 1", classes=3)
@@ -119,7 +119,7 @@ def test_a_script_that_trains_before_anything_is_to_be_trained_does_no_harm(node
 
 
 def test_a_script_may_name_the_weights_with_which_a_study_begins(node: Node, site: Site) -> None:
-    first = node.assign(Order("first", 0, None, Study("three")))
+    first = node.assign(WorkOrder("first", 0, None, Study("three")))
     with ThreadPoolExecutor(1) as thread:
         work = thread.submit(next, site.work(first=WEIGHTS))
         done = node.finished(first)
@@ -132,7 +132,7 @@ def test_a_script_may_name_the_weights_with_which_a_study_begins(node: Node, sit
 def test_a_state_dict_may_have_tied_weights_and_count_batches(node: Node, site: Site) -> None:
     network = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3))
     network[2].weight = network[0].weight
-    node.assign(Order("first", 0, None, Study("three")))
+    node.assign(WorkOrder("first", 0, None, Study("three")))
     next_work(site).submit(network.state_dict())
     [digest] = node.updates.weights.digests()
     node.models.put(node.updates.weights.need(digest, "the first model"))
@@ -149,7 +149,7 @@ def test_a_script_may_wait_for_one_study(node: Node, site: Site) -> None:
         node.assign(order("train", 1, base_of(node)))
         assert next_work(other).study["name"] == "three"
         assert not work.done()
-        node.assign(Order("train", 2, base_of(node), Study("four")))
+        node.assign(WorkOrder("train", 2, base_of(node), Study("four")))
         assert work.result(10).study["name"] == "four"
 
 

@@ -22,7 +22,7 @@ from appliance.trainer.approvals import Approvals
 from appliance.words.errors import NodeGoneError, OperatorError
 from appliance.words.ids import digest_of
 from appliance.words.models import Metrics
-from appliance.words.requests import Decide, Steer
+from appliance.words.requests import SetApproval, SetStudyState
 from appliance.words.settings import StudiesSettings, Training
 from appliance.words.studies import Study
 from p2pfl_node import Node
@@ -126,8 +126,13 @@ async def test_to_decide_and_to_steer(file: Path, fake: FakeNode) -> None:
         node.stop("loans")
 
     await _do(file, fake, decide)
-    decided = [Decide("loans", LOANS.digest, approves=approves) for approves in (True, False)]
-    assert fake.asked == [*decided, Steer("loans", "pause"), Steer("loans", "resume"), Steer("loans", "stop")]
+    decided = [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
+    assert fake.asked == [
+        *decided,
+        SetStudyState("loans", "pause"),
+        SetStudyState("loans", "resume"),
+        SetStudyState("loans", "stop"),
+    ]
     with pytest.raises(OperatorError, match=r"has not approved"):
         Approvals(file.parent, "ask").require(LOANS)
 

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from appliance.exchange.sum.keeping import LockStore, RosterPart
+from appliance.exchange.sum.keeping import CohortSecrets, ShareStore
 from appliance.raft import membership
 from appliance.raft.durable import HardState
 from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, Snapshot
 from appliance.storage.log import ConsensusLog
-from appliance.storage.models import KeptUpdate, ModelStore, Residual, ResidualStore, UpdateStore
+from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.trainer.approvals import FOLDER, Approvals
 from appliance.words.errors import OperatorError, StateError
 from appliance.words.ids import digest_of
@@ -62,7 +62,7 @@ def _keep_update(folder: Path) -> None:
     store = UpdateStore(folder)
     with store.weights.arriving() as arriving:
         arriving.write(LARGE)
-        store.keep(KeptUpdate(bytes(16), "digits", 7, digest_of(b"base"), 12_000, b""), arriving.keep())
+        store.keep(PendingUpdate(bytes(16), "digits", 7, digest_of(b"base"), 12_000, b""), arriving.keep())
 
 
 @pytest.mark.parametrize(
@@ -77,8 +77,8 @@ def _keep_update(folder: Path) -> None:
             lambda folder: ResidualStore(folder)._next.read_bytes(),
         ),
         (
-            lambda folder: LockStore(folder).keep(RosterPart(bytes(32), 5, bytes(32), (bytes(98),))),
-            lambda folder: LockStore(folder).claim(5, bytes(32), ""),
+            lambda folder: ShareStore(folder).keep(CohortSecrets(bytes(32), 5, bytes(32), (bytes(98),))),
+            lambda folder: ShareStore(folder).claim(5, bytes(32), ""),
         ),
         (
             lambda folder: Approvals(folder, "ask").add(STUDY, "alice"),

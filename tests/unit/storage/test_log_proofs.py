@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from appliance.raft import membership
 from appliance.raft.chain import BEGINNING, following, is_unchained, unchained
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState, Roll
+from appliance.raft.durable import HardState, VoterHistory
 from appliance.raft.membership import encode_membership
-from appliance.raft.messages import Claim, Entry, Mark, Proof, ProvenChange
+from appliance.raft.messages import CertifiedConfigChange, Entry, LogPoint, QuorumCertificate, Vote
 from appliance.raft.proof import content_of
 from appliance.raft.snapshot import Compaction, Snapshot, encode_snapshot
 from appliance.storage import frames
@@ -35,23 +35,24 @@ NEXT = Entry(3, 2, "leads", b"b")
 """Of a later leader, in the place of an entry that was proven and not committed."""
 
 
-def signed(claim: Claim) -> Proof:
+def signed(claim: Vote) -> QuorumCertificate:
     """Return a claim with the signatures of a and b."""
-    return Proof(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "ab"})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "ab"})
 
 
 CHANGED = Entry(5, 2, "members", encode_membership(WIDER))
-BEFORE = Mark(2, 4, bytes(32))
-FORMER = HardState(1, "a", signed(Claim("trial", VOTERS.key, BEGINNING, 1, "a")), roll=Roll(VOTERS))
+BEFORE = LogPoint(2, 4, bytes(32))
+FORMER = HardState(1, "a", signed(Vote("trial", VOTERS.key, BEGINNING, 1, "a")), roll=VoterHistory(VOTERS))
 STATE = HardState(
     term=2,
     voted_for="b",
-    risen=signed(Claim("trial", VOTERS.key, MARKS[3], 2, "b")),
+    risen=signed(Vote("trial", VOTERS.key, MARKS[3], 2, "b")),
     commit=2,
-    proof=signed(Claim("held", VOTERS.key, MARKS[3])),
+    proof=signed(Vote("held", VOTERS.key, MARKS[3])),
     entries=ENTRIES[2:],
-    roll=Roll(
-        VOTERS, (ProvenChange(BEFORE, CHANGED, (), signed(Claim("sure", VOTERS.key, following(BEFORE, CHANGED)))),)
+    roll=VoterHistory(
+        VOTERS,
+        (CertifiedConfigChange(BEFORE, CHANGED, (), signed(Vote("sure", VOTERS.key, following(BEFORE, CHANGED)))),),
     ),
     signed={"a": (1, 2), "b": (1, 2)},
 )
@@ -63,7 +64,7 @@ def fill(folder: Path) -> None:
         log.save(FORMER, None, None, ENTRIES)
 
 
-def opened(folder: Path) -> tuple[HardState, Mark, list[Entry]]:
+def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
     """Return what a node begins with, once it can."""
     with ConsensusLog(folder) as log:
         Raft(
@@ -187,7 +188,7 @@ def test_missing_voters_are_refused_beside_a_proof(tmp_path: Path) -> None:
 def test_a_proven_mark_whose_entries_do_not_follow_is_refused(tmp_path: Path) -> None:
     fill(tmp_path)
     far = Entry(9, 1, "data", b"")
-    proof = signed(Claim("held", VOTERS.key, Mark(1, 9, bytes(32))))
+    proof = signed(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
     with (tmp_path / "log").open("ab") as file:
         file.write(frames.frame(msgspec.msgpack.encode([("proven", proof, [far])])))
     with pytest.raises(StateError, match="log is damaged"):
@@ -216,7 +217,7 @@ def test_a_log_of_version_0_1_opens_and_goes_on(stored: Path, tmp_path: Path, cl
     first = Entry(last.index + 1, state.term + 1, "leads", b"node0")
     mark = following(last, first)
     assert not is_unchained(mark)
-    proof = signed(Claim("sure", VOTERS.key, mark))
+    proof = signed(Vote("sure", VOTERS.key, mark))
     later = replace(STATE, term=first.term, commit=mark.index, proof=proof, entries=())
     with ConsensusLog(tmp_path) as log:
         log.save(later, None, None, [first])

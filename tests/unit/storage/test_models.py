@@ -7,14 +7,16 @@ import msgspec
 import pytest
 
 from appliance.storage.checked import Absent, write_checked
-from appliance.storage.models import KeptUpdate, ModelStore, Residual, ResidualStore, UpdateStore
+from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.words.errors import StateError
 from appliance.words.ids import digest_of
 
-UPDATE = KeptUpdate(b"i" * 16, "digits", 7, digest_of(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100))
+UPDATE = PendingUpdate(
+    b"i" * 16, "digits", 7, digest_of(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)
+)
 
 
-def keep(store: UpdateStore, update: KeptUpdate) -> None:
+def keep(store: UpdateStore, update: PendingUpdate) -> None:
     """Let an update's weights arrive, and keep it."""
     with store.weights.arriving() as arriving:
         arriving.write(bytes(update.weights))

@@ -17,7 +17,7 @@ from appliance.aggregation.state import parse_model, serialise_model
 from appliance.aggregation.strategies import strategy_for
 from appliance.aggregation.tensors import Arrays, parse, serialise
 from appliance.aggregation.validation import parse_update
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.site.client import Ending
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.session import Session
@@ -362,7 +362,7 @@ def test_a_loop_of_ones_own_tells_the_node_how_far_it_is_and_ends_when_it_is_tol
     trainer = Trainer(SETTINGS, OwnLoop(Tied))
     base = trainer.initial_model()
     session = Session(trainer, 9.0, tmp_path, system_clock, tell_every_s=0.0)
-    order, told = Order("train", 1, "", Study("own", training=SETTINGS)), list[float]()
+    order, told = WorkOrder("train", 1, "", Study("own", training=SETTINGS)), list[float]()
 
     def tell(share: float, _: str, until: float = 2.0) -> Ending:
         told.append(share)

@@ -14,7 +14,7 @@ from appliance.trainer.examples import Shard
 from appliance.trainer.images import AnnTask
 from appliance.trainer.network import Network
 from appliance.trainer.task import Samples, Task
-from appliance.trainer.trainer import Trained, Trainer
+from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.words.errors import RemoteError
 from appliance.words.settings import Machine, Training
 from tests.unit.trainer.test_trainer import digits
@@ -41,7 +41,7 @@ def interrupted(trainer: Trainer, base: bytes, after: int, resume: TrainingState
     return states[0]
 
 
-def resumed(base: bytes, state: TrainingState | None) -> Trained:
+def resumed(base: bytes, state: TrainingState | None) -> TrainingResult:
     """Train to the end from a state, in a fresh trainer: nothing but the state is left of the one before."""
     result = Trainer(SETTINGS, AnnTask(digits())).train(base, round=4, stop=threading.Event(), resume=state)
     assert result is not None

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.site.client import Ending
 from appliance.storage.checked import Absent
 from appliance.trainer import datasets
@@ -57,7 +57,7 @@ class Site:
                 return ending
             return ""
 
-        order = Order("train", round_, digest_of(self.base), self.study)
+        order = WorkOrder("train", round_, digest_of(self.base), self.study)
         trained = self.session.do(order, lambda: self.base, tell)
         self.weights = b"" if trained is None else trained.weights
         return trained is not None

@@ -16,7 +16,7 @@ from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.examples import Shard
 from appliance.trainer.images import AnnTask
 from appliance.trainer.task import Samples, Task
-from appliance.trainer.trainer import Trained, Trainer
+from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.words.errors import OperatorError
 from appliance.words.settings import Data, Training
 
@@ -27,7 +27,7 @@ def digits(number: int = 0, shards: int = 5) -> Shard:
     return datasets.load(Data(shard=number, shards=shards), Path("unused"))
 
 
-def trained(trainer: Trainer, resume: TrainingState | None = None) -> Trained:
+def trained(trainer: Trainer, resume: TrainingState | None = None) -> TrainingResult:
     result = trainer.train(trainer.initial_model(), round=1, stop=GO, resume=resume)
     assert result is not None
     return result

@@ -12,8 +12,8 @@ from appliance.aggregation.counts import Counts
 from appliance.config import template
 from appliance.config.cluster import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.site.assignment import HandedIn, Order, WorkKind
-from appliance.storage.judgements import Judgement
+from appliance.site.assignment import WorkKind, WorkOrder, WorkResult
+from appliance.storage.judgements import LocalEvaluation
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.code import code_digest
 from appliance.words.errors import OperatorError, PrivacyError
@@ -69,15 +69,15 @@ class Trainer:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         return self._process
 
-    def do(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> HandedIn:
+    def do(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> WorkResult:
         self._round += 1
         study = study or self.study
         classes = 2 if study.privacy.epsilon is None else 0
-        done = self.node.finished(self.node.assign(Order(kind, self._round, base, study, "", classes)))
+        done = self.node.finished(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
         assert done is not None
         return done
 
-    def keep(self, done: HandedIn) -> Digest:
+    def keep(self, done: WorkResult) -> Digest:
         """Let the node hold a model that was handed in."""
         return self.node.models.put(self.node.updates.weights.need(done.digest, "what was handed in"))
 
@@ -113,7 +113,7 @@ def test_the_trainer_itself_refuses_a_study_that_its_operator_has_not_approved(t
     with pytest.raises(OperatorError, match=REFUSED):
         trainer.do("train", base, longer)
     trainer.approvals.add(longer, "alice")
-    under_way = trainer.node.assign(Order("train", 100, base, longer))
+    under_way = trainer.node.assign(WorkOrder("train", 100, base, longer))
     until(lambda: under_way.share > 0, "it trains")
     trainer.approvals.remove(longer)
     with pytest.raises(OperatorError, match=REFUSED):
@@ -178,7 +178,7 @@ def test_a_round_ends_while_the_site_would_train_alone_for_days(trainer: Trainer
     until(lambda: not _is_busy(child), "it trains no more")
 
 
-def _gained(node: Node) -> Judgement | None:
+def _gained(node: Node) -> LocalEvaluation | None:
     found = node.judgements.get("line")
     return found if found is not None and found.gain is not None else None
 

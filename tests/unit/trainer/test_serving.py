@@ -10,13 +10,13 @@ from torch import Tensor, nn
 
 import appliance
 from appliance.trainer.network import Network
-from appliance.trainer.own.answer import OwnPart
-from appliance.trainer.own.answering import OwnAnswer
+from appliance.trainer.own.answer import EnsembleWeights
+from appliance.trainer.own.answering import PersonalizedModel
 from appliance.trainer.rows import Samples, Stored
 from appliance.trainer.serving import program_of
 from appliance.trainer.tables import trees
 from appliance.trainer.tables.options import parse
-from appliance.trainer.tables.task import AmountsTask, TabularTask
+from appliance.trainer.tables.task import RegressionTask, TabularTask
 from appliance.trainer.task import Task
 from appliance.words.errors import OperatorError
 from tests.planted import found_in
@@ -47,7 +47,7 @@ def classes() -> TabularTask:
     return TabularTask(parse({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
 
 
-def exported(task: Task, own: OwnAnswer | None = None) -> bytes:
+def exported(task: Task, own: PersonalizedModel | None = None) -> bytes:
     return program_of(task, Network(task, 0).content(), {}, own=own)
 
 
@@ -55,7 +55,7 @@ def exported(task: Task, own: OwnAnswer | None = None) -> bytes:
     "task",
     [
         classes(),
-        AmountsTask(parse(COLUMNS), ROWS, ROWS, 0),
+        RegressionTask(parse(COLUMNS), ROWS, ROWS, 0),
         Brought(Nested, ROWS, held_out=ROWS),
         Brought(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
     ],
@@ -73,7 +73,10 @@ def test_a_program_with_the_local_trees_holds_no_row_and_no_path() -> None:
     task = classes()
     grown = trees.grow(task, seed=0, threads=1, heard=lambda: False)
     assert grown is not None
-    assert found_in(exported(task, OwnAnswer(grown, "trees", OwnPart(0.5, [0.0, 0.0]))), [*CELLS, *PATHS]) == set()
+    assert (
+        found_in(exported(task, PersonalizedModel(grown, "trees", EnsembleWeights(0.5, [0.0, 0.0]))), [*CELLS, *PATHS])
+        == set()
+    )
 
 
 def test_the_search_finds_rows_and_paths_in_a_plain_export() -> None:

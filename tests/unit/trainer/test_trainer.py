@@ -23,7 +23,7 @@ from appliance.trainer.adam import Adam
 from appliance.trainer.ann import Ann
 from appliance.trainer.examples import Examples, Shard
 from appliance.trainer.images import AnnTask
-from appliance.trainer.trainer import Trained, Trainer
+from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.words.errors import OperatorError, RemoteError
 from appliance.words.models import Metrics
 from appliance.words.settings import Data, Machine, Training
@@ -41,7 +41,7 @@ def ann(number: int = 0) -> AnnTask:
     return AnnTask(digits(number))
 
 
-def trained(trainer: Trainer, base: bytes, round_: int = 1) -> Trained:
+def trained(trainer: Trainer, base: bytes, round_: int = 1) -> TrainingResult:
     """Return the result of a training that nothing stops."""
     result = trainer.train(base, round=round_, stop=GO)
     assert result is not None

@@ -11,27 +11,27 @@ from appliance.raft.membership import Membership, encode_membership, of
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Proposal
 from appliance.rounds.aggregator import ASKED_FOR
-from appliance.rounds.best import Judged
+from appliance.rounds.best import EvaluatedModel
 from appliance.rounds.giving import FinishedUpdate
 from appliance.rounds.studies import Studies
 from appliance.validation.context import Observations, Unmasked
 from appliance.validation.validator import validate
 from appliance.words.ids import digest_of
-from appliance.words.locked_sums import Roster
-from appliance.words.models import GlobalModel, LockedSum, Metrics
+from appliance.words.locked_sums import Cohort
+from appliance.words.models import GlobalModel, MaskedSum, Metrics
 from appliance.words.requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
-    Committed,
-    Decide,
-    Demand,
-    Demanded,
+    CommittedChange,
     Promote,
     ProtocolUpgrade,
     RemoveMember,
+    SetApproval,
+    SetStudyState,
+    SignedRequest,
+    SiteRequest,
     StartStudy,
-    Steer,
     read_demand,
 )
 from appliance.words.settings import Privacy, Rounds
@@ -44,13 +44,15 @@ WITH_LEARNER = FOUR.with_learner("e", PLACE)
 M = [digest_of(bytes([number])) for number in range(9)]
 GOOD, BAD = Metrics(0.9, 0.1, 10_000), Metrics(0.1, 2.0, 10_000)
 REQUEST = b"r" * 16
-PAUSE = Steer("s", "pause")
+PAUSE = SetStudyState("s", "pause")
 _numbers = itertools.count(1)
 
 
 def signed(by, change, signature=b"valid"):
     number = next(_numbers)
-    return Demanded(0.0, msgspec.msgpack.encode(Demand(number.to_bytes(16), by, number, change)), b"", signature)
+    return SignedRequest(
+        0.0, msgspec.msgpack.encode(SiteRequest(number.to_bytes(16), by, number, change)), b"", signature
+    )
 
 
 def entry_of(value):
@@ -63,7 +65,7 @@ def entry_of(value):
 
 def apply(studies, value):
     found = studies.read(msgspec.msgpack.encode(value))
-    assert {Committed: studies.apply, LockedSum: studies.lock, GlobalModel: studies.add}[type(found)](found)
+    assert {CommittedChange: studies.apply, MaskedSum: studies.lock, GlobalModel: studies.add}[type(found)](found)
 
 
 def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, **observed):
@@ -76,7 +78,7 @@ def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, *
     digests = [each.digest for each in studies.by_name.values()]
     state = studies.encode()
     if protocol > 1:
-        started = (read_demand(each).change for each in (*before, *entries) if isinstance(each, Demanded))
+        started = (read_demand(each).change for each in (*before, *entries) if isinstance(each, SignedRequest))
         digest = next((each.study.digest for each in started if isinstance(each, StartStudy)), [*digests, M[0]][0])
         is_unbound = lambda each: isinstance(each, GlobalModel) and not each.study_digest  # noqa: E731
         entries = [replace(each, study_digest=digest) if is_unbound(each) else each for each in entries]
@@ -97,7 +99,7 @@ def model(version, **changes):
 
 
 def started(study):
-    approvals = [signed(node, Decide("s", study.digest, True)) for node in "bcd"]
+    approvals = [signed(node, SetApproval("s", study.digest, True)) for node in "bcd"]
     return [signed("a", StartStudy(study, FirstModel(M[0]))), *approvals, model(0)]
 
 
@@ -110,7 +112,7 @@ def fallen(before, version, absent=()):
     studies = Studies()
     for each in before:
         apply(studies, each)
-    return studies.by_name["s"].lineage.race.fallen(Judged(version, M[version], BAD, frozenset(absent), 4), 0.1)
+    return studies.by_name["s"].lineage.race.fallen(EvaluatedModel(version, M[version], BAD, frozenset(absent), 4), 0.1)
 
 
 SEALED = Study("s", rounds=Rounds(last=9), privacy=Privacy(trusted_sites=True, epsilon=2.0))
@@ -127,13 +129,13 @@ ALL = tuple("abcd")
 
 
 def cohort(round_=1, **changes):
-    return replace(Roster("c", "a", 1, "s", SUMMED.digest, round_, 1, M[round_ - 1], ALL, ALL[:3], ALL), **changes)
+    return replace(Cohort("c", "a", 1, "s", SUMMED.digest, round_, 1, M[round_ - 1], ALL, ALL[:3], ALL), **changes)
 
 
 def masked(roster, **changes):
     absent = dict.fromkeys({*roster.voters} - {*roster.members}, "late")
     what = "s", roster.round, 1, "a", roster.base, roster.id, M[8], roster.members, roster.holders, 4, absent
-    return replace(LockedSum(*what), **changes)
+    return replace(MaskedSum(*what), **changes)
 
 
 def unmasked(round_, **changes):
@@ -152,7 +154,7 @@ SUM_TO_BEST = rollback(4, 2, judged=BAD, because=fallen(THREE_SUMS, 3, "d"))
 ABANDONED = rollback(1, 0, because="too few")
 OTHER_BASE = rollback(3, 0, base=M[1], because="a site is gone")
 ONE_SUM_LESS = [*started(SUMMED), model(1), masked(cohort(2)), rollback(2, 1, because="too few")]
-STOP = signed("c", Steer("s", "stop"))
+STOP = signed("c", SetStudyState("s", "stop"))
 ONCE = signed("c", PAUSE)
 STALE, FEW = cohort(term=0), cohort(members=ALL[:2], holders=ALL[:2])
 FOUNDING = {"protocol": 1, "founding_protocol": 2}
@@ -167,7 +169,7 @@ CASES = {
     "first entry that names another leader": case(INVALID, Entry(1, 1, "leads", b"c")),
     "entry of an earlier term": case(INVALID, Entry(1, 0, "leads", b"a")),
     "no-op": case(INVALID, Entry(1, 1, "no-op", b"")),
-    "unsigned request of version 0.1": case(INVALID, Committed(REQUEST, "a", 0.0, PAUSE)),
+    "unsigned request of version 0.1": case(INVALID, CommittedChange(REQUEST, "a", 0.0, PAUSE)),
     "unreadable data": case(INVALID, Entry(1, 1, "data", b"x")),
     # Membership
     "first members": case(VALID, FOUR, is_bootstrap=True, **FOUNDING),
@@ -234,7 +236,7 @@ CASES = {
     "model of another study of this name": case(INVALID, replace(NEXT, study_digest=M[0]), before=TRAINED),
     "field that 0.2 can't read": case(INVALID, replace(NEXT, study_digest=SEALED.digest), before=TRAINED, protocol=1),
     "model of an unknown study": case(INVALID, model(0)),
-    "model of a deleted study": case(INVALID, signed("c", Steer("s", "delete")), NEXT, before=TRAINED),
+    "model of a deleted study": case(INVALID, signed("c", SetStudyState("s", "delete")), NEXT, before=TRAINED),
     "model that is not here": case(UNVERIFIED, NEXT, before=TRAINED, stored=()),
     "model of a stopped study": case(INVALID, STOP, NEXT, before=TRAINED),
     "updates of sites that have not approved": case(INVALID, TRAINED[0], model(0), model(1, updates=3)),

@@ -11,36 +11,46 @@ from hypothesis import strategies as st
 from appliance.words import messages
 from appliance.words.errors import RemoteError
 from appliance.words.ids import Digest
-from appliance.words.locked_sums import Locks, Masked, Roster, SumHeld, SumKey, SumShare, SumStuck, Taken, Unlock
+from appliance.words.locked_sums import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 from appliance.words.messages import (
-    Announcement,
-    Answered,
-    Asked,
-    Condition,
-    Finished,
-    HandedOn,
-    Leaving,
+    DirectModelRequest,
+    EnvelopeMessage,
+    ForwardedReply,
+    ForwardedRequest,
+    LeaderKeyAnnouncement,
+    ModelProposal,
     ModelReply,
     ModelRequest,
-    ModelWanted,
-    Opening,
+    ModelStoredAck,
+    NodeReport,
     Participation,
-    Proposed,
     Receipt,
-    ResignWanted,
+    RelayedEnvelope,
+    ResignRequest,
     Revocations,
-    Sealed,
-    SealedTerms,
-    Signed,
+    RoundAnnouncement,
+    SealingParameters,
+    ShutdownNotice,
+    SignedStatement,
     SnapshotReply,
-    SnapshotWanted,
-    Stored,
-    TokenSigned,
-    TokenWanted,
+    SnapshotRequest,
+    TokenReply,
+    TokenRequest,
     Update,
+    UpdateReady,
 )
 from appliance.words.models import Encoding, RoundKind
-from appliance.words.requests import AddMember, Decide, RemoveMember, RollBack, StartStudy, Steer
+from appliance.words.requests import AddMember, RemoveMember, RollBack, SetApproval, SetStudyState, StartStudy
 from appliance.words.settings import TaskSettings
 from appliance.words.sites import REASONS
 from appliance.words.studies import FirstModel, Study
@@ -66,20 +76,20 @@ options = st.dictionaries(texts, texts | st.integers(-(2**63), 2**63 - 1) | st.l
 studies = st.builds(Study, names, texts, task=st.builds(TaskSettings, data=names, options=options))
 requests = st.one_of(
     st.builds(StartStudy, studies, st.builds(FirstModel, digests, texts)),
-    st.builds(Decide, names, digests, st.booleans()),
-    st.builds(Steer, names, st.sampled_from(["pause", "resume", "stop", "delete"])),
+    st.builds(SetApproval, names, digests, st.booleans()),
+    st.builds(SetStudyState, names, st.sampled_from(["pause", "resume", "stop", "delete"])),
     st.builds(RollBack, numbers),
     st.builds(AddMember, names, names),
     st.builds(RemoveMember, names, st.booleans()),
 )
 mesh = st.one_of(
-    st.builds(Signed, blobs, blobs, st.binary(max_size=256), blobs),
-    st.builds(Sealed, blobs),
-    st.builds(Stored, numbers, numbers, digests),
+    st.builds(SignedStatement, blobs, blobs, st.binary(max_size=256), blobs),
+    st.builds(EnvelopeMessage, blobs),
+    st.builds(ModelStoredAck, numbers, numbers, digests),
     st.builds(Participation, numbers, numbers, st.none() | absences),
-    st.builds(Leaving, st.sampled_from(["stopped", "disk"])),
+    st.builds(ShutdownNotice, st.sampled_from(["stopped", "disk"])),
     st.builds(
-        Condition,
+        NodeReport,
         st.from_regex(r"\A[A-Za-z0-9._-]{1,64}\Z"),
         st.from_regex(r"\A[0-9][0-9A-Za-z.+-]{0,39}\Z"),
         st.floats(0.0, 1e12),
@@ -89,29 +99,29 @@ mesh = st.one_of(
         st.sampled_from([None, "trainer", "task"]),
         st.booleans(),
     ),
-    st.builds(ModelWanted, digests, public_keys),
-    st.builds(ResignWanted, numbers),
-    st.builds(Asked, update_ids, requests),
-    st.builds(Answered, update_ids, texts),
-    st.builds(SnapshotWanted, numbers),
+    st.builds(DirectModelRequest, digests, public_keys),
+    st.builds(ResignRequest, numbers),
+    st.builds(ForwardedRequest, update_ids, requests),
+    st.builds(ForwardedReply, update_ids, texts),
+    st.builds(SnapshotRequest, numbers),
     st.builds(SnapshotReply, numbers, blobs),
-    st.builds(Finished, numbers, numbers),
-    st.builds(HandedOn, blobs),
-    st.builds(TokenWanted, numbers, numbers, tokens),
-    st.builds(TokenSigned, numbers, numbers, tokens),
-    st.builds(SumKey, keys, keys, st.binary(min_size=1184, max_size=1184)),
-    st.builds(SumShare, keys, keys, st.binary(min_size=1088, max_size=1088), st.binary(min_size=114, max_size=114)),
-    st.builds(SumHeld, numbers, numbers, keys),
-    st.builds(SumStuck, numbers, numbers, keys, rosters),
-    st.builds(Masked, keys, blobs),
-    st.builds(Taken, keys),
-    st.builds(Locks, keys, blobs),
+    st.builds(UpdateReady, numbers, numbers),
+    st.builds(RelayedEnvelope, blobs),
+    st.builds(TokenRequest, numbers, numbers, tokens),
+    st.builds(TokenReply, numbers, numbers, tokens),
+    st.builds(AdvertiseKeys, keys, keys, st.binary(min_size=1184, max_size=1184)),
+    st.builds(SeedShare, keys, keys, st.binary(min_size=1088, max_size=1088), st.binary(min_size=114, max_size=114)),
+    st.builds(SharesStored, numbers, numbers, keys),
+    st.builds(SharesMissing, numbers, numbers, keys, rosters),
+    st.builds(MaskedUpdate, keys, blobs),
+    st.builds(MaskedUpdateAck, keys),
+    st.builds(SelfMaskSeeds, keys, blobs),
     st.builds(Revocations, blobs),
 )
 statements = st.one_of(
-    st.builds(Announcement, texts, names, numbers, identifiers, public_keys),
+    st.builds(LeaderKeyAnnouncement, texts, names, numbers, identifiers, public_keys),
     st.builds(
-        Opening,
+        RoundAnnouncement,
         texts,
         names,
         numbers,
@@ -124,13 +134,13 @@ statements = st.one_of(
         counts,
         counts,
         st.floats(0.0, 1e9),
-        st.none() | st.builds(SealedTerms, public_keys, st.booleans(), encodings),
+        st.none() | st.builds(SealingParameters, public_keys, st.booleans(), encodings),
         st.dictionaries(names, absences, max_size=3),
         st.lists(names, max_size=3).map(tuple),
         st.sampled_from(get_args(RoundKind)),
     ),
     st.builds(
-        Roster,
+        Cohort,
         texts,
         names,
         numbers,
@@ -143,14 +153,16 @@ statements = st.one_of(
         rosters,
         rosters,
     ),
-    st.builds(Proposed, texts, names, numbers, numbers, numbers, digests, st.sampled_from(["model", "sum", "opened"])),
+    st.builds(
+        ModelProposal, texts, names, numbers, numbers, numbers, digests, st.sampled_from(["model", "sum", "opened"])
+    ),
 )
 to_leader = st.one_of(
     st.builds(
         Update, update_ids, keys, tokens, numbers, digests, samples, st.binary(), public_keys, keys, encodings, blobs
     ),
     st.builds(ModelRequest, digests, public_keys, keys),
-    st.builds(Unlock, keys, keys, st.lists(st.binary(min_size=98, max_size=98), max_size=3).map(tuple), keys),
+    st.builds(UnmaskShares, keys, keys, st.lists(st.binary(min_size=98, max_size=98), max_size=3).map(tuple), keys),
 )
 to_participant = st.one_of(
     st.builds(Receipt, update_ids, st.booleans(), texts, keys),

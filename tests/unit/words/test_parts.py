@@ -5,7 +5,16 @@ import pytest
 from hypothesis import given
 
 from appliance.words.ids import Digest
-from appliance.words.messages import HandedOn, MeshMessage, ModelReply, Sealed, Signed, Update, decode_mesh, encode
+from appliance.words.messages import (
+    EnvelopeMessage,
+    MeshMessage,
+    ModelReply,
+    RelayedEnvelope,
+    SignedStatement,
+    Update,
+    decode_mesh,
+    encode,
+)
 from appliance.words.models import Metrics
 from appliance.words.parts import encode_parts
 from tests.unit.words.test_messages import mesh, to_leader, to_participant
@@ -23,9 +32,9 @@ def test_what_is_large_is_a_part_of_its_own_and_not_copied(length: int) -> None:
     large = memoryview(bytes(length))
     update = Update(bytes(16), bytes(32), bytes(256), 1, DIGEST, 5, b"counts", bytes(256), bytes(32), "float32", large)
     for message in (
-        Sealed(large),
-        HandedOn(large),
-        Signed(b"payload", b"certificate", b"signature", large),
+        EnvelopeMessage(large),
+        RelayedEnvelope(large),
+        SignedStatement(b"payload", b"certificate", b"signature", large),
         ModelReply(DIGEST, large),
         update,
     ):
@@ -36,9 +45,9 @@ def test_what_is_large_is_a_part_of_its_own_and_not_copied(length: int) -> None:
 
 
 def test_what_comes_is_a_view_into_the_bytes_that_came() -> None:
-    content = bytearray(encode(Sealed(memoryview(b"envelope"))))
+    content = bytearray(encode(EnvelopeMessage(memoryview(b"envelope"))))
     message = decode_mesh(content)
-    assert isinstance(message, Sealed)
+    assert isinstance(message, EnvelopeMessage)
     content[-8:] = b"ENVELOPE"
     assert bytes(message.envelope) == b"ENVELOPE"
 

@@ -7,9 +7,9 @@ import pytest
 from msgspec import UNSET, Struct, UnsetType
 
 from appliance.words import protocol
-from appliance.words.messages import Asked, Opening, SealedTerms, Stored
+from appliance.words.messages import ForwardedRequest, ModelStoredAck, RoundAnnouncement, SealingParameters
 from appliance.words.protocol import fitted, is_known, news_in
-from appliance.words.requests import Committed, RollBack
+from appliance.words.requests import CommittedChange, RollBack
 from appliance.words.settings import Privacy, TaskSettings
 from appliance.words.studies import Study
 
@@ -39,8 +39,8 @@ def test_what_a_study_or_a_request_has_of_it(new: dict[str, int]) -> None:
 
 def test_parts_of_a_message_are_fitted_too(new: dict[str, int]) -> None:
     digest = "sha256:" + "0" * 64
-    terms = SealedTerms(bytes(256), deliver=True, encoding="int8")
-    opening = Opening("c", "a", 1, 1, 1, digest, "s", bytes(32), 1, 1, 1, 1.0, terms)
+    terms = SealingParameters(bytes(256), deliver=True, encoding="int8")
+    opening = RoundAnnouncement("c", "a", 1, 1, 1, digest, "s", bytes(32), 1, 1, 1, 1.0, terms)
     new["Opening.sealed.encoding"] = 2
     assert fitted(opening, 2) == opening
     assert fitted(opening, 1) == msgspec.structs.replace(opening, sealed=msgspec.structs.replace(terms, encoding=UNSET))
@@ -48,9 +48,9 @@ def test_parts_of_a_message_are_fitted_too(new: dict[str, int]) -> None:
 
 def test_what_somebody_asks_for_stays_whole(new: dict[str, int]) -> None:
     new |= {"RollBack.version": 2, "Steer.to": 2, "Stored": 2}
-    asked = Asked(bytes(16), RollBack(1))
+    asked = ForwardedRequest(bytes(16), RollBack(1))
     assert fitted(asked, 1) == asked
-    assert not is_known(Stored(1, 1, "sha256:" + "0" * 64), 1)
+    assert not is_known(ModelStoredAck(1, 1, "sha256:" + "0" * 64), 1)
     assert is_known(asked, 1)
 
 
@@ -73,5 +73,5 @@ def test_an_older_node_reads_what_is_fitted_for_it(new: dict[str, int], seed: in
 
 
 def test_nothing_is_written_that_nobody_uses() -> None:
-    committed = Committed(bytes(16), "a", 0.0, RollBack(1))  # type: ignore[arg-type]
+    committed = CommittedChange(bytes(16), "a", 0.0, RollBack(1))  # type: ignore[arg-type]
     assert fitted(committed, 1) == committed

@@ -10,13 +10,13 @@ import pytest
 from appliance.words.fields import wire_tag
 from appliance.words.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
 from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Committed, Part, Request
+from appliance.words.requests import CommittedChange, LegacyEntryPart, Request
 from appliance.words.studies import FirstModel
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "protocol.md").read_text(encoding="utf-8")
 MESSAGES = [
     *(kind for union in (MeshMessage, LeaderStatement, ToLeader, ToParticipant, Request) for kind in get_args(union)),
-    *(Committed, Part),
+    *(CommittedChange, LegacyEntryPart),
 ]
 
 

@@ -7,7 +7,7 @@ from appliance.raft.messages import check_proposal
 from appliance.rounds.studies import PARTS_KEPT, Studies
 from appliance.words.ids import NodeName, digest_of
 from appliance.words.models import GlobalModel
-from appliance.words.requests import Committed, StartStudy
+from appliance.words.requests import CommittedChange, StartStudy
 from appliance.words.settings import TaskSettings
 from appliance.words.sites import Absence
 from appliance.words.studies import LONGEST_BYTES, FirstModel, Study, problem_of
@@ -16,10 +16,10 @@ from tests.parts import parts_of
 MODEL = GlobalModel("s", 1, 1, 1, "node0", digest_of(b"m"), digest_of(b"b"), 101, 51, 10, 0.0)
 
 
-def started(length: int, request: int = 1) -> Committed:
+def started(length: int, request: int = 1) -> CommittedChange:
     """Return the start of a study whose options have this length."""
     study = Study("s", task=TaskSettings(options={"note": "x" * length}))
-    return Committed(request.to_bytes(16), "node0", 0.0, StartStudy(study, FirstModel(digest_of(b"m"), "ann 1")))
+    return CommittedChange(request.to_bytes(16), "node0", 0.0, StartStudy(study, FirstModel(digest_of(b"m"), "ann 1")))
 
 
 @pytest.mark.parametrize("length", [0, 1000, LONGEST_BYTES - 1000])

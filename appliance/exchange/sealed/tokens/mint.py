@@ -9,7 +9,7 @@ from appliance.words.ids import NodeName
 from appliance.words.random import RandomBytes
 
 
-class Mint:
+class TokenIssuer:
     """Signs and checks the tokens of one round of one term, with a key of its own.
 
     A blind signature can't bind what it does not see, so the key stands for the round: a token that was signed in

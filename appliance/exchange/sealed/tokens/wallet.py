@@ -15,7 +15,7 @@ from appliance.exchange.sealed.tokens import blind
 from appliance.exchange.sealed.tokens.token import NONCE_BYTES, Token, message_of
 
 SEED_BYTES = 32
-_LABEL = b"p2pfl-node/token-secrets/1\x00"
+_SECRETS_LABEL = b"p2pfl-node/token-secrets/1\x00"
 
 
 class _Secrets(Struct, frozen=True):
@@ -58,6 +58,6 @@ class Wallet:
     def _secrets(self, key: RSAPublicKey, key_id: bytes) -> _Secrets:
         factor_bytes = key.key_size // 8 + blind.FACTOR_MARGIN_BYTES
         length = NONCE_BYTES + blind.SALT_BYTES + factor_bytes
-        derived = HKDF(algorithm=SHA256(), length=length, salt=None, info=_LABEL + key_id).derive(self._seed)
+        derived = HKDF(algorithm=SHA256(), length=length, salt=None, info=_SECRETS_LABEL + key_id).derive(self._seed)
         salt_at, factor_at = NONCE_BYTES, NONCE_BYTES + blind.SALT_BYTES
         return _Secrets(derived[:salt_at], derived[salt_at:factor_at], derived[factor_at:])

@@ -10,17 +10,17 @@ import numpy as np
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.tensors import Arrays, serialise
-from appliance.exchange.sum.agreement import Agreement
-from appliance.exchange.sum.keeping import LockStore, RosterPart
-from appliance.exchange.sum.unlocking import Unlocking
-from appliance.exchange.sum.work import MOST, SumWork
-from appliance.rounds.agenda import Agenda
+from appliance.exchange.sum.agreement import MaskAgreement
+from appliance.exchange.sum.keeping import CohortSecrets, ShareStore
+from appliance.exchange.sum.unlocking import SeedRecovery
+from appliance.exchange.sum.work import MOST, SecAggJobs
+from appliance.rounds.agenda import RoundPlan
 from appliance.storage.files import open_folder
-from appliance.storage.models import KeptUpdate, ModelStore, UpdateStore
+from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.spool import SpoolFile
 from appliance.words.ids import Digest, NodeName, digest_of
-from appliance.words.locked_sums import Roster, Unlock
-from appliance.words.models import GlobalModel, LockedSum, ModelLayout, RoundKind, TensorLayout
+from appliance.words.locked_sums import Cohort, UnmaskShares
+from appliance.words.models import GlobalModel, MaskedSum, ModelLayout, RoundKind, TensorLayout
 from appliance.words.settings import Aggregation, Privacy
 from appliance.words.studies import FirstModel, Study
 
@@ -32,11 +32,11 @@ NO_BASE = digest_of(b"")
 
 def agreed(
     members: Sequence[NodeName], holders: Sequence[NodeName], threshold: int, base: Digest = NO_BASE
-) -> dict[NodeName, Agreement]:
+) -> dict[NodeName, MaskAgreement]:
     """Return the agreements of all holders, after they have asked and answered."""
     names = tuple(sorted(holders))
-    roster = Roster("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
-    found = {name: Agreement(name, roster, threshold, secrets.token_bytes) for name in names}
+    roster = Cohort("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
+    found = {name: MaskAgreement(name, roster, threshold, secrets.token_bytes) for name in names}
     for name, asking in found.items():
         for member in asking.missing:
             answer = found[member].answer(name, asking.key)
@@ -51,8 +51,8 @@ class Site:
     def __init__(self, folder: Path, base: bytes) -> None:
         self.models, self.updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
         open_folder(folder / "arriving")
-        self.work = SumWork(self.models, self.updates, partial(SpoolFile, folder / "arriving"))
-        self.locks = LockStore(folder / "locks")
+        self.work = SecAggJobs(self.models, self.updates, partial(SpoolFile, folder / "arriving"))
+        self.locks = ShareStore(folder / "locks")
         self.models.put(base)
 
     def keep(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
@@ -60,7 +60,7 @@ class Site:
         with self.updates.weights.arriving() as file:
             file.write(weights)
             digest = file.keep()
-        self.updates.keep(KeptUpdate(secrets.token_bytes(16), "loans", ROUND, base, samples, counts), digest)
+        self.updates.keep(PendingUpdate(secrets.token_bytes(16), "loans", ROUND, base, samples, counts), digest)
 
 
 class Sites:
@@ -82,7 +82,7 @@ class Sites:
         self.sites = {f"node{number}": Site(folder / str(number), content) for number in range(count)}
         study = Study("loans", aggregation=aggregation, privacy=SUM)
         head = GlobalModel("loans", 3, ROUND - 1, 1, "node0", self.base, None, count, count, 1, 0.0)
-        self.agenda = Agenda(study, FirstModel(self.base, classes=2, columns=columns), head, ROUND, kind)
+        self.agenda = RoundPlan(study, FirstModel(self.base, classes=2, columns=columns), head, ROUND, kind)
 
     def train(self, updates: Mapping[NodeName, tuple[Arrays, int]], counts: Mapping[NodeName, bytes]) -> None:
         """Have each site finish an update."""
@@ -90,37 +90,37 @@ class Sites:
         for name, (weights, samples) in updates.items():
             self.sites[name].keep(serialise(weights, LAYOUT), samples, self.base, counts.get(name, untold))
 
-    def lock(self, members: Sequence[NodeName], threshold: int = 2) -> LockedSum:
+    def lock(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
         """Agree, mask, add up, and store the sum everywhere."""
         self.agreements = agreed(members, list(self.sites), threshold, self.base)
         for name, agreement in self.agreements.items():
             held = tuple(agreement.held[member] for member in agreement.roster.members)
-            self.sites[name].locks.keep(RosterPart(agreement.id, ROUND, agreement.lock, held))
+            self.sites[name].locks.keep(CohortSecrets(agreement.id, ROUND, agreement.lock, held))
         self.masked = {name: self._mask(name) for name in sorted(members)}
         roster = self.agreements["node0"].roster
         digests = {site.work.add(self.masked) for site in self.sites.values()}
         [digest] = digests
         names = roster.members, roster.holders
-        return LockedSum("loans", ROUND, 1, "node0", self.base, roster.id, digest, *names, len(self.sites))
+        return MaskedSum("loans", ROUND, 1, "node0", self.base, roster.id, digest, *names, len(self.sites))
 
     def _mask(self, name: NodeName) -> memoryview:
         masked = self.sites[name].work.mask(self.agreements[name], self.agenda)
         assert isinstance(masked, memoryview)
         return masked
 
-    def unlock(self, locked: LockedSum, holders: Sequence[NodeName], threshold: int = 2) -> list[bytes] | None:
+    def unlock(self, locked: MaskedSum, holders: Sequence[NodeName], threshold: int = 2) -> list[bytes] | None:
         """Return the locks, if these holders can put them together."""
-        opening = Unlocking(locked, threshold)
+        opening = SeedRecovery(locked, threshold)
         for holder in holders:
             held = self.sites[holder].locks.claim(locked.round, locked.roster, locked.base)
             assert held is not None
-            opening.take(holder, Unlock(locked.roster, held.lock, held.shares, bytes(32)))
+            opening.take(holder, UnmaskShares(locked.roster, held.lock, held.shares, bytes(32)))
         found = opening.locks()
         return None if found is None else list(found)
 
-    def settings(self, **changes: object) -> Agenda:
+    def settings(self, **changes: object) -> RoundPlan:
         """Return the agenda with other things in it."""
-        return Agenda(**{name: getattr(self.agenda, name) for name in self.agenda.__slots__} | changes)
+        return RoundPlan(**{name: getattr(self.agenda, name) for name in self.agenda.__slots__} | changes)
 
 
 def weights_of(seed: int, spread: float = 0.1) -> Arrays:
@@ -129,7 +129,9 @@ def weights_of(seed: int, spread: float = 0.1) -> Arrays:
     return {tensor.name: random.normal(0, spread, tensor.shape).astype(np.float32) for tensor in LAYOUT}
 
 
-def held_of(agreement: Agreement) -> RosterPart:
+def held_of(agreement: MaskAgreement) -> CohortSecrets:
     """Return what a node keeps of an agreement."""
     shares = tuple(agreement.held[member] for member in agreement.roster.members)
-    return msgspec.convert(msgspec.to_builtins(RosterPart(agreement.id, ROUND, agreement.lock, shares)), RosterPart)
+    return msgspec.convert(
+        msgspec.to_builtins(CohortSecrets(agreement.id, ROUND, agreement.lock, shares)), CohortSecrets
+    )

@@ -5,16 +5,16 @@ import secrets
 import numpy as np
 import pytest
 
-from appliance.exchange.sum.agreement import Agreement
+from appliance.exchange.sum.agreement import MaskAgreement
 from appliance.exchange.sum.masks import MaskedNumbers, Masks
 from appliance.words.errors import RemoteError
-from appliance.words.locked_sums import Roster
+from appliance.words.locked_sums import Cohort
 from tests.unit.exchange.sum.sites import NO_BASE, agreed
 
 FIVE = [f"node{number}" for number in range(5)]
 
 
-def added(found: dict[str, Agreement], members: list[str], count: int) -> MaskedNumbers:
+def added(found: dict[str, MaskAgreement], members: list[str], count: int) -> MaskedNumbers:
     """Return the sum of the members' masks, over a vector of zeros."""
     total = np.zeros(count, np.uint32)
     for name in members:
@@ -50,7 +50,7 @@ def test_with_one_key_only_one_update_is_masked() -> None:
 
 def test_nothing_is_masked_before_every_member_has_dealt_its_shares() -> None:
     roster = agreed(FIVE, FIVE, 3)["node0"].roster
-    members = {name: Agreement(name, roster, 3, secrets.token_bytes) for name in FIVE}
+    members = {name: MaskAgreement(name, roster, 3, secrets.token_bytes) for name in FIVE}
     asking = members["node0"]
     for peer in FIVE[1:4]:
         answer = members[peer].answer("node0", asking.key)
@@ -64,8 +64,8 @@ def test_nothing_is_masked_before_every_member_has_dealt_its_shares() -> None:
 
 def test_a_share_of_another_roster_can_not_be_opened() -> None:
     ours, theirs = (agreed(members, FIVE, 3)["node0"].roster for members in (FIVE, FIVE[:3]))
-    asking = Agreement("node4", ours, 3, secrets.token_bytes)
-    answer = Agreement("node0", theirs, 3, secrets.token_bytes).answer("node4", asking.key)
+    asking = MaskAgreement("node4", ours, 3, secrets.token_bytes)
+    answer = MaskAgreement("node0", theirs, 3, secrets.token_bytes).answer("node4", asking.key)
     assert answer is not None
     with pytest.raises(RemoteError, match="can't be opened"):
         asking.take("node0", answer)
@@ -74,7 +74,7 @@ def test_a_share_of_another_roster_can_not_be_opened() -> None:
 
 def test_a_second_key_of_a_peer_is_refused() -> None:
     found = agreed(FIVE, FIVE, 3)
-    again = Agreement("node1", found["node1"].roster, 3, secrets.token_bytes)
+    again = MaskAgreement("node1", found["node1"].roster, 3, secrets.token_bytes)
     with pytest.raises(RemoteError, match="another key"):
         found["node0"].answer("node1", again.key)
     assert found["node0"].answer("node1", found["node1"].key) == found["node0"].answer("node1", found["node1"].key)
@@ -103,6 +103,6 @@ def test_all_but_two_work_together_and_see_noise(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_roster_is_named_by_all_that_is_in_it() -> None:
-    one = Roster("c", "node0", 1, "loans", NO_BASE, 4, 1, "sha256:" + "0" * 64, ("node0",), ("node0",), ("node0",))
-    other = Roster("c", "node0", 1, "loans", NO_BASE, 4, 2, "sha256:" + "0" * 64, ("node0",), ("node0",), ("node0",))
+    one = Cohort("c", "node0", 1, "loans", NO_BASE, 4, 1, "sha256:" + "0" * 64, ("node0",), ("node0",), ("node0",))
+    other = Cohort("c", "node0", 1, "loans", NO_BASE, 4, 2, "sha256:" + "0" * 64, ("node0",), ("node0",), ("node0",))
     assert one.id != other.id

@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from appliance.exchange.sum.gathering import SummedGathering
+from appliance.exchange.sum.gathering import SecAggCollector
 from appliance.rounds.attendance import Attendance
 from appliance.words.ids import Monotonic
-from appliance.words.messages import Finished, Participation
+from appliance.words.messages import Participation, UpdateReady
 from appliance.words.settings import Privacy
 from appliance.words.sites import Absence
 from tests.unit.rounds.entries import agenda, chair, model
@@ -26,9 +26,9 @@ class Round:
         self.electorate.study = study.study
         self.electorate.set_live(self.electorate.members)
         self.attendance = Attendance(study, NOW, DEADLINE)
-        self.gathering = SummedGathering(study, leader)
+        self.gathering = SecAggCollector(study, leader)
         for site in QUICK:
-            self.attendance.hear(site, Finished(1, 1))
+            self.attendance.hear(site, UpdateReady(1, 1))
 
     def name_sites(self, now: Monotonic = NOW) -> None:
         self.gathering.look(self.attendance, now)
@@ -65,6 +65,6 @@ def test_a_site_that_comes_back_while_the_others_mask_is_not_late() -> None:
 
 def test_a_site_that_an_earlier_sum_keeps_out_is_not_late() -> None:
     round_ = Round(sites=QUICK)
-    round_.attendance.hear("node3", Finished(1, 1))
+    round_.attendance.hear("node3", UpdateReady(1, 1))
     round_.name_sites()
     assert round_.missing == {"node3": "repeated"}

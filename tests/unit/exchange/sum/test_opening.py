@@ -3,21 +3,25 @@
 import msgspec
 
 from appliance.exchange.sum.agreement import CHECK_BYTES, check_of
-from appliance.exchange.sum.unlocking import Unlocking
-from appliance.words.locked_sums import Unlock
-from appliance.words.models import LockedSum
+from appliance.exchange.sum.unlocking import SeedRecovery
+from appliance.words.locked_sums import UnmaskShares
+from appliance.words.models import MaskedSum
 from tests.unit.exchange.sum.sites import agreed, held_of
 
 FIVE = [f"node{number}" for number in range(5)]
 D = "sha256:" + "0" * 64
 
 
-def opening(threshold: int = 3, *, sought: int | None = None) -> tuple[Unlocking, dict[str, Unlock], list[bytes]]:
+def opening(
+    threshold: int = 3, *, sought: int | None = None
+) -> tuple[SeedRecovery, dict[str, UnmaskShares], list[bytes]]:
     """``sought``: by how many shares a lock is sought, if they were dealt for another number."""
     found = agreed(FIVE, FIVE, threshold)
-    locked = LockedSum("loans", 4, 1, "node0", D, found["node0"].id, D, tuple(FIVE), tuple(FIVE), 5)
-    unlocks = {name: Unlock(locked.roster, each.lock, held_of(each).shares, bytes(32)) for name, each in found.items()}
-    return Unlocking(locked, sought or threshold), unlocks, [found[name].lock for name in FIVE]
+    locked = MaskedSum("loans", 4, 1, "node0", D, found["node0"].id, D, tuple(FIVE), tuple(FIVE), 5)
+    unlocks = {
+        name: UnmaskShares(locked.roster, each.lock, held_of(each).shares, bytes(32)) for name, each in found.items()
+    }
+    return SeedRecovery(locked, sought or threshold), unlocks, [found[name].lock for name in FIVE]
 
 
 def test_any_majority_opens_and_a_minority_does_not() -> None:
@@ -70,3 +74,4 @@ def test_a_strangers_word_counts_nothing() -> None:
     found, unlocks, _ = opening()
     for name in ("node7", "node8", "node9"):
         found.take(name, unlocks["node0"])
+    assert found.locks() is None

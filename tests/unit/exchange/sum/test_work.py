@@ -12,7 +12,7 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.sums import ColumnSums
 from appliance.aggregation.tensors import Arrays, parse, serialise
 from appliance.exchange.sum.masks import Masks
-from appliance.exchange.sum.work import MOST, SpoiltSumError, most_samples_of
+from appliance.exchange.sum.work import MOST, InvalidSumError, most_samples_of
 from appliance.words.errors import ApplianceError, OperatorError
 from appliance.words.models import MOST_SAMPLES
 from appliance.words.settings import Aggregation
@@ -90,7 +90,7 @@ def test_garbage_is_found_and_makes_no_model(tmp_path: Path) -> None:
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
     for site in sites.sites.values():
-        with pytest.raises(SpoiltSumError):
+        with pytest.raises(InvalidSumError):
             site.work.open(replace(locked, digest=next(iter(digests))), locks, sites.agenda)
 
 
@@ -102,7 +102,7 @@ def test_a_leader_that_commits_something_else_than_a_sum_is_found(tmp_path: Path
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
     site = sites.sites["node0"]
-    with pytest.raises(SpoiltSumError, match="another length"):
+    with pytest.raises(InvalidSumError, match="another length"):
         site.work.open(replace(locked, digest=site.models.put(bytes(length))), locks, sites.agenda)
 
 
@@ -117,7 +117,7 @@ def test_a_huge_step_hidden_behind_few_samples_is_found(tmp_path: Path) -> None:
     digests = {site.work.add(changed) for site in sites.sites.values()}
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
-    with pytest.raises(SpoiltSumError, match="further from the base"):
+    with pytest.raises(InvalidSumError, match="further from the base"):
         sites.sites["node0"].work.open(replace(locked, digest=digests.pop()), locks, sites.agenda)
 
 

@@ -5,7 +5,7 @@ import secrets
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from appliance.exchange.sealed.tokens.mint import Mint
+from appliance.exchange.sealed.tokens.mint import TokenIssuer
 from appliance.exchange.sealed.tokens.token import Token
 from appliance.exchange.sealed.tokens.wallet import SEED_BYTES, Wallet
 from appliance.words.errors import RemoteError
@@ -15,18 +15,18 @@ PUBLIC = KEY.public_key()
 ID = b"k" * 32
 
 
-def _token(mint: Mint, wallet: Wallet, member: str) -> Token:
+def _token(mint: TokenIssuer, wallet: Wallet, member: str) -> Token:
     return wallet.take(PUBLIC, ID, mint.sign(member, wallet.ask(PUBLIC, ID)))
 
 
 def test_a_member_gets_one_token_that_counts() -> None:
-    mint, wallet = Mint(KEY, secrets.token_bytes), Wallet(secrets.token_bytes(SEED_BYTES))
+    mint, wallet = TokenIssuer(KEY, secrets.token_bytes), Wallet(secrets.token_bytes(SEED_BYTES))
     token = _token(mint, wallet, "node1")
     assert mint.check(token) == token.nonce
 
 
 def test_a_lost_answer_comes_again_and_a_second_token_does_not() -> None:
-    mint, wallet = Mint(KEY, secrets.token_bytes), Wallet(secrets.token_bytes(SEED_BYTES))
+    mint, wallet = TokenIssuer(KEY, secrets.token_bytes), Wallet(secrets.token_bytes(SEED_BYTES))
     assert _token(mint, wallet, "node1") == _token(mint, wallet, "node1")
     greedy = Wallet(secrets.token_bytes(SEED_BYTES))
     with pytest.raises(RemoteError, match="node1 has had its token"):
@@ -35,14 +35,14 @@ def test_a_lost_answer_comes_again_and_a_second_token_does_not() -> None:
 
 
 def test_a_node_that_starts_again_has_the_same_token() -> None:
-    mint, seed = Mint(KEY, secrets.token_bytes), secrets.token_bytes(SEED_BYTES)
+    mint, seed = TokenIssuer(KEY, secrets.token_bytes), secrets.token_bytes(SEED_BYTES)
     assert _token(mint, Wallet(seed), "node1") == _token(mint, Wallet(seed), "node1")
 
 
 def test_another_round_s_token_is_none() -> None:
     wallet = Wallet(secrets.token_bytes(SEED_BYTES))
-    token = _token(Mint(KEY, secrets.token_bytes), wallet, "node1")
-    later = Mint(OTHER_KEY, secrets.token_bytes)
+    token = _token(TokenIssuer(KEY, secrets.token_bytes), wallet, "node1")
+    later = TokenIssuer(OTHER_KEY, secrets.token_bytes)
     for wrong in (token, Token(token.nonce, bytes(256)), Token(token.nonce, b""), Token(bytes(32), token.signature)):
         with pytest.raises(RemoteError, match="not the leader's of this round"):
             later.check(wrong)

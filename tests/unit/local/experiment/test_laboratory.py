@@ -7,14 +7,14 @@ import pytest
 from rich.console import Console
 
 from appliance.config.cluster import ClusterPlan
-from appliance.local.experiment.laboratory import Laboratory
+from appliance.local.experiment.laboratory import ExperimentRunner
 from appliance.local.experiment.progress import Reporter
 from appliance.words.errors import OperatorError
 from appliance.words.settings import Data
 
 
 def test_a_laboratory_is_gone_when_it_is_left() -> None:
-    with Laboratory.opened(Data(), Reporter(Console(file=io.StringIO()))) as laboratory:
+    with ExperimentRunner.opened(Data(), Reporter(Console(file=io.StringIO()))) as laboratory:
         first, second = (laboratory.new_cluster(ClusterPlan(nodes=1))[0] for _ in range(2))
         assert first != second
         assert first.exists()
@@ -32,4 +32,4 @@ def test_progress_on_what_is_no_terminal_is_plain_lines() -> None:
 
 def test_data_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"^data.path: .*$"):
-        Laboratory(Data(source="mnist", path=tmp_path / "none"), Reporter(Console(file=io.StringIO())), tmp_path)
+        ExperimentRunner(Data(source="mnist", path=tmp_path / "none"), Reporter(Console(file=io.StringIO())), tmp_path)

@@ -4,7 +4,7 @@ from datetime import datetime
 from pathlib import Path
 
 from appliance.mesh.pki.authority import Authority, certificate_pem, key_pem, new_key
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.settings import Identity
 
 
@@ -13,7 +13,7 @@ def write_identity(folder: Path, authority: Authority, name: str, *, now: dateti
     home = folder / f"{name}-{authority.certificate.serial_number}"
     home.mkdir(exist_ok=True)
     key = new_key()
-    (home / "ca.pem").write_bytes(Trust.of(authority).pem)
+    (home / "ca.pem").write_bytes(TrustStore.of(authority).pem)
     (home / "node.pem").write_bytes(certificate_pem(authority.issue(name, key.public_key(), host="127.0.0.1", now=now)))
     (home / "node.key").touch(0o600)
     (home / "node.key").write_bytes(key_pem(key))

@@ -21,7 +21,7 @@ from appliance.mesh.pki.authority import (
 from appliance.mesh.pki.certificates import cluster_of, is_issued_by, node_name_of
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.storage.guarded import read_guarded
 from appliance.words.errors import OperatorError
 from appliance.words.settings import Identity
@@ -72,7 +72,7 @@ def _rubbish_certificate(files: Identity) -> None:
 
 
 def _foreign_ca(files: Identity) -> None:
-    files.ca.write_bytes(Trust.of(OTHER).pem)
+    files.ca.write_bytes(TrustStore.of(OTHER).pem)
 
 
 @pytest.mark.parametrize(

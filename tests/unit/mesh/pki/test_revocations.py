@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from appliance.mesh.pki.authority import Authority, certificate_pem, key_pem, new_key
 from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.registry import Registry
+from appliance.mesh.pki.registry import CaStore
 from appliance.mesh.pki.revocations import parse_list, revoke
 from appliance.mesh.pki.statements import StatementVerifier
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.messages import Announcement, Signed, encode
+from appliance.words.messages import LeaderKeyAnnouncement, SignedStatement, encode
 from tests.unit.mesh.pki.identities import write_identity
 
 AUTHORITY, OTHER = Authority.create("c"), Authority.create("c")
@@ -91,7 +91,7 @@ def test_tls_refuses_a_revoked_certificate_on_either_side_and_no_other(tmp_path:
 
 
 def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke(tmp_path: Path) -> None:
-    both = Trust.of(AUTHORITY).pem + Trust.of(OTHER).pem
+    both = TrustStore.of(AUTHORITY).pem + TrustStore.of(OTHER).pem
     nodes = []
     for name, authority in (("node0", AUTHORITY), ("node1", OTHER)):
         files = write_identity(tmp_path, authority, name)
@@ -109,18 +109,18 @@ def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke
 
 def test_an_authority_without_its_list_is_not_trusted(tmp_path: Path) -> None:
     """TLS could not tell whether it has revoked a certificate."""
-    (tmp_path / "ca.pem").write_bytes(Trust.of(AUTHORITY).pem + certificate_pem(OTHER.certificate))
+    (tmp_path / "ca.pem").write_bytes(TrustStore.of(AUTHORITY).pem + certificate_pem(OTHER.certificate))
     with pytest.raises(
         OperatorError,
         match=r"ca\.pem: the authority's revocation list is missing; put the authority's ca\.pem in place",
     ):
-        Trust.read(tmp_path / "ca.pem")
+        TrustStore.read(tmp_path / "ca.pem")
 
 
 def test_what_a_revoked_node_signs_is_not_believed(tmp_path: Path) -> None:
     identity = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node1"), "node1")
-    payload = encode(Announcement("c", "node1", 3, bytes(32), bytes(256)))
-    signed = Signed(payload, identity.certificate_der, identity.sign(payload))
+    payload = encode(LeaderKeyAnnouncement("c", "node1", 3, bytes(32), bytes(256)))
+    signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload))
     verifier = StatementVerifier(identity.trust, "c", {"node1"})
     assert verifier.verify(signed)[0] == "node1"
     verifier.set_trust(identity.trust.newer(revoke(AUTHORITY, [identity.serial], identity.trust.lists[0]).der))
@@ -153,9 +153,9 @@ def test_the_registry_refuses_what_it_did_not_issue(tmp_path: Path) -> None:
         registry.revoke(str(foreign.certificate))
 
 
-def _registry(folder: Path) -> Registry:
+def _registry(folder: Path) -> CaStore:
 
-    (folder / "ca.pem").write_bytes(Trust.of(AUTHORITY).pem)
+    (folder / "ca.pem").write_bytes(TrustStore.of(AUTHORITY).pem)
     (folder / "ca.key").touch(0o600)
     (folder / "ca.key").write_bytes(key_pem(AUTHORITY.key))
-    return Registry.open(folder)
+    return CaStore.open(folder)

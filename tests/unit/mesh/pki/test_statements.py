@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from appliance.mesh.pki.authority import Authority
 from appliance.mesh.pki.identity import NodeIdentity
 from appliance.mesh.pki.statements import StatementVerifier
-from appliance.mesh.pki.trust import Trust
+from appliance.mesh.pki.trust import TrustStore
 from appliance.words.errors import RemoteError
-from appliance.words.messages import Proposed, Signed, encode
+from appliance.words.messages import ModelProposal, SignedStatement, encode
 from tests.unit.mesh.pki.identities import write_identity
 
 AUTHORITY = Authority.create("test")
-STATEMENT = Proposed("test", "node0", 3, 7, 5, "sha256:" + "0" * 64)
+STATEMENT = ModelProposal("test", "node0", 3, 7, 5, "sha256:" + "0" * 64)
 
 
 @pytest.fixture(scope="module")
@@ -25,14 +25,14 @@ def node0(tmp_path_factory: pytest.TempPathFactory) -> NodeIdentity:
     return NodeIdentity.load(write_identity(tmp_path_factory.mktemp("pki"), AUTHORITY, "node0"), "node0")
 
 
-def _signed(identity: NodeIdentity, statement: Proposed = STATEMENT) -> Signed:
+def _signed(identity: NodeIdentity, statement: ModelProposal = STATEMENT) -> SignedStatement:
     payload = encode(statement)
-    return Signed(payload=payload, certificate=identity.certificate_der, signature=identity.sign(payload))
+    return SignedStatement(payload=payload, certificate=identity.certificate_der, signature=identity.sign(payload))
 
 
 def _verifier(days: int = 0) -> StatementVerifier:
     now = datetime.now(UTC) + timedelta(days=days)
-    return StatementVerifier(Trust.of(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
+    return StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
 
 
 def test_a_members_statement_is_believed(node0: NodeIdentity) -> None:
@@ -57,7 +57,7 @@ def test_foreign_and_unknown_signers_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("days", [-1, 900], ids=["not yet", "no longer"])
 def test_a_certificate_out_of_its_time_is_refused_also_from_the_cache(node0: NodeIdentity, days: int) -> None:
     times = [datetime.now(UTC), datetime.now(UTC) + timedelta(days=days)]
-    verifier = StatementVerifier(Trust.of(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
+    verifier = StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
     verifier.verify(_signed(node0))
     with pytest.raises(RemoteError, match="not valid at this time"):
         verifier.verify(_signed(node0))
@@ -97,4 +97,4 @@ def test_a_changed_certificate_raises_nothing_else(node0: NodeIdentity, offset: 
 @given(content=st.binary(max_size=500))
 def test_rubbish_raises_nothing_else(content: bytes) -> None:
     with pytest.raises(RemoteError):
-        _verifier().verify(Signed(payload=content, certificate=content, signature=content))
+        _verifier().verify(SignedStatement(payload=content, certificate=content, signature=content))

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from appliance.trainer.own.answer import OwnPart, fitted, offset_of
+from appliance.trainer.own.answer import EnsembleWeights, fitted, offset_of
 
 
 def _rows(count: int, seed: int, knows: float = 1.0) -> tuple[Tensor, Tensor]:
@@ -22,11 +22,11 @@ def _loss(outputs: Tensor, targets: Tensor) -> float:
 
 def test_the_answer_is_the_mean_of_probabilities() -> None:
     alone, common = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
-    part = OwnPart(0.25, [0.5, -0.5])
+    part = EnsembleWeights(0.25, [0.5, -0.5])
     wanted = 0.25 * alone.softmax(1) + 0.75 * (common + torch.tensor([0.5, -0.5])).softmax(1)
     assert torch.allclose(part.answer(alone, common).exp(), wanted)
     for share, only in ((0.0, common), (1.0, alone)):
-        assert torch.allclose(OwnPart(share, [0.0, 0.0]).answer(alone, common).exp(), only.softmax(1))
+        assert torch.allclose(EnsembleWeights(share, [0.0, 0.0]).answer(alone, common).exp(), only.softmax(1))
 
 
 @pytest.mark.parametrize("rows", [20, 60, 2000])

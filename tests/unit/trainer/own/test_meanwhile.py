@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from appliance.site.assignment import Order
+from appliance.site.assignment import WorkOrder
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.own import meanwhile
-from appliance.trainer.own.folder import OwnFolder, OwnRecord
-from appliance.trainer.own.meanwhile import Meanwhile
-from appliance.trainer.own.model import OwnModel
+from appliance.trainer.own.folder import LocalModelRecord, LocalModelStore
+from appliance.trainer.own.meanwhile import BackgroundTrainer
+from appliance.trainer.own.model import LocalModel
 from appliance.trainer.trainer import Trainer
 from appliance.words.clock import system_clock
 from appliance.words.ids import digest_of
@@ -27,25 +27,25 @@ class Process:
     def __init__(self, folder: Path) -> None:
         self.node = Node(folder / "state")
         self.folder = folder / "trainer"
-        self.files = OwnFolder(self.folder)
+        self.files = LocalModelStore(self.folder)
         self.approvals = Approvals(folder, "ask")
         self.approvals.add(STUDY, "alice")
         self.left = threading.Event()
         self.has_read: list[str] = []
         self.meanwhile = self.started()
 
-    def started(self) -> Meanwhile:
-        return Meanwhile(self.approvals, self.read, self.node.socket, self.folder, self.left.set)
+    def started(self) -> BackgroundTrainer:
+        return BackgroundTrainer(self.approvals, self.read, self.node.socket, self.folder, self.left.set)
 
     def read(self, study: Study) -> None:
         self.has_read.append(study.name)
         trainer = Trainer(study.training, Sums(samples(120), samples(40, 1)))
-        self.meanwhile.has_read(study, OwnModel(trainer, study, self.folder, save_s=0, clock=system_clock))
+        self.meanwhile.has_read(study, LocalModel(trainer, study, self.folder, save_s=0, clock=system_clock))
 
     def waits_for_comparison(self, study: Study = STUDY) -> None:
         """Leave a study whose rounds have ended before this site was done."""
         model = Trainer(study.training, Sums(samples(120), samples(40, 1))).initial_model()
-        self.files.put(OwnRecord(study, waiting=(self.node.models.put(model),)))
+        self.files.put(LocalModelRecord(study, waiting=(self.node.models.put(model),)))
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_what_a_study_left_over_is_done_once_the_cluster_is_idle(process: Proces
     assert not process.left.is_set()
 
 
-def _compared(process: Process) -> OwnRecord | None:
+def _compared(process: Process) -> LocalModelRecord | None:
     own = process.files.get(STUDY.name)
     return own if own is not None and own.parts else None
 
@@ -90,7 +90,7 @@ def test_no_time_for_itself(process: Process, why: str) -> None:
     if why == "approval":
         process.approvals.remove(STUDY)
     if why == "a first model":  # no study trains yet; who wants to start one waits for it
-        process.node.assign(Order("first", 0, None, Study("other")))
+        process.node.assign(WorkOrder("first", 0, None, Study("other")))
         until(lambda: process.node.desk.present, "the node needs something")
     process.node.spare(
         studies=None if why == "unknown" else {STUDY.name: STUDY.digest},
@@ -107,7 +107,7 @@ def test_what_was_learned_for_a_deleted_study_is_removed(process: Process) -> No
     process.read(Study("other"))
     kept = Study("kept")
     for study in (STUDY, kept):
-        process.files.put(OwnRecord(study, model=process.files.put_model(study.name, b"weights")))
+        process.files.put(LocalModelRecord(study, model=process.files.put_model(study.name, b"weights")))
     process.node.spare(studies=None)
     assert not process.left.wait(0.5), "a node that has no leader may not know it yet"
     assert process.files.studies().keys() == {STUDY.name, "kept"}

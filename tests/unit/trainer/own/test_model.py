@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from appliance.trainer.own.folder import OwnFolder, OwnRecord
-from appliance.trainer.own.model import OwnModel
+from appliance.trainer.own.folder import LocalModelRecord, LocalModelStore
+from appliance.trainer.own.model import LocalModel
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 from appliance.words.clock import system_clock
@@ -67,8 +67,8 @@ class Site:
     def __init__(self, folder: Path, task: Task | None = None, save_s: float = 0.0) -> None:
         self.task = task or Sums(samples(120), samples(40, 1))
         self.trainer = Trainer(STUDY.training, self.task)
-        self.own = OwnModel(self.trainer, STUDY, folder, save_s=save_s, clock=system_clock)
-        self.folder = OwnFolder(folder)
+        self.own = LocalModel(self.trainer, STUDY, folder, save_s=save_s, clock=system_clock)
+        self.folder = LocalModelStore(folder)
         self.models: dict[Digest, bytes] = {}
         self.told: list[Gain] = []
 
@@ -83,7 +83,7 @@ class Site:
         self.own.saw(digest)
         return digest
 
-    def work(self, stop: Event | None = None) -> OwnRecord | None:
+    def work(self, stop: Event | None = None) -> LocalModelRecord | None:
         self.own.work(stop or Event(), self.models.get, self.told.append)
         return self.folder.get(STUDY.name)
 
@@ -186,7 +186,7 @@ def test_what_fails_is_a_sentence_and_not_tried_again(tmp_path: Path) -> None:
 
 def test_what_has_ended_its_process_twice_is_not_tried_a_third_time(tmp_path: Path) -> None:
     for _ in range(2):
-        assert OwnFolder(tmp_path).begins(STUDY.name) < 2  # and then it died
+        assert LocalModelStore(tmp_path).begins(STUDY.name) < 2  # and then it died
     site = Site(tmp_path)
     site.common()
     own = site.work()
@@ -246,5 +246,5 @@ def test_a_file_that_can_not_be_read_is_set_aside(tmp_path: Path) -> None:
     site.work()
     path = tmp_path / "own" / "sums.json"
     path.write_bytes(msgspec.json.encode({"study": "of a later version"}))
-    assert OwnFolder(tmp_path).get("sums") is None
+    assert LocalModelStore(tmp_path).get("sums") is None
     assert (tmp_path / "own" / "sums.json.unreadable").exists()

@@ -12,18 +12,26 @@ from dp_accounting import (
 from dp_accounting.pld import PLDAccountant
 from msgspec.structs import replace
 
-from appliance.trainer.privacy.accounting import COLUMNS, JUDGING, Plan, Spent, epsilon_of, plan_of, whole_noise
+from appliance.trainer.privacy.accounting import (
+    COLUMNS,
+    JUDGING,
+    PrivacyPlan,
+    PrivacySpent,
+    epsilon_of,
+    plan_of,
+    whole_noise,
+)
 from tests.unit.trainer.privacy.points import study
 
 NEARLY_NOTHING = 1e-9
 
 
-def spent(noise: float, rate: float, steps: int, rounds: int = 10) -> Spent:
+def spent(noise: float, rate: float, steps: int, rounds: int = 10) -> PrivacySpent:
     """Return what only training has spent."""
-    return Spent(Plan(1e-5, 1.0, 1000, 100, rounds, steps, rate, noise), rounds, NEARLY_NOTHING)
+    return PrivacySpent(PrivacyPlan(1e-5, 1.0, 1000, 100, rounds, steps, rate, noise), rounds, NEARLY_NOTHING)
 
 
-def by_opacus(*studies: Spent) -> float:
+def by_opacus(*studies: PrivacySpent) -> float:
     """Return the epsilon by numerical composition of privacy random variables (Gopi et al. 2021), as Opacus has it."""
     with warnings.catch_warnings(action="ignore"):
         from opacus.accountants import PRVAccountant  # noqa: PLC0415 - warns as it is imported
@@ -41,7 +49,7 @@ def by_opacus(*studies: Spent) -> float:
         (spent(3.0, 0.5, 2), spent(1.0, 0.01, 50)),
     ],
 )
-def test_the_ledger_agrees_with_the_accountant_of_opacus(studies: tuple[Spent, ...]) -> None:
+def test_the_ledger_agrees_with_the_accountant_of_opacus(studies: tuple[PrivacySpent, ...]) -> None:
     ours, theirs = epsilon_of(studies), by_opacus(*studies)
     assert ours == pytest.approx(theirs, rel=0.02)
 
@@ -51,19 +59,19 @@ def test_a_plan_spends_its_budget_by_the_last_round_and_no_more(epsilon: float) 
     wanted = study(epsilon=epsilon, last=20)
     plan = plan_of(wanted, whole_noise(wanted), rows=400, cases=100)
     assert (plan.steps, plan.rate, plan.rounds) == (20, 0.05, 20)
-    everything = Spent(plan).with_more(rounds=20, share=COLUMNS + JUDGING)
+    everything = PrivacySpent(plan).with_more(rounds=20, share=COLUMNS + JUDGING)
     assert everything is not None
     assert everything.with_more(rounds=1) is None
     assert everything.with_more(share=0.01) is None
     assert epsilon_of((everything,)) <= epsilon
     assert epsilon_of((everything,)) > 0.97 * epsilon or epsilon == 500, "more noise than needed would cost accuracy"
-    assert epsilon_of((Spent(plan, 10),)) < epsilon_of((everything,))
+    assert epsilon_of((PrivacySpent(plan, 10),)) < epsilon_of((everything,))
 
 
 def test_a_study_that_only_judges_has_the_budget_for_that() -> None:
     wanted = replace(study(epsilon=3.0, last=0), initial="study:points")
     plan = plan_of(wanted, whole_noise(wanted), rows=400, cases=100)
-    judged = Spent(plan).with_more(share=plan.judging)
+    judged = PrivacySpent(plan).with_more(share=plan.judging)
     assert judged is not None
     assert 0.97 * 3 < epsilon_of((judged,)) <= 3
     assert judged.with_more(share=plan.judging) is None
@@ -73,7 +81,9 @@ def test_a_study_that_only_judges_has_the_budget_for_that() -> None:
 def test_epsilon_is_about_one_row_more_or_less() -> None:
     """As ``dp-accounting`` defines it. What was spent when such a row moved others counts as another content."""
     wanted = study(epsilon=3.0, last=10)
-    everything = Spent(plan_of(wanted, whole_noise(wanted), rows=1600, cases=400)).with_more(10, COLUMNS + JUDGING)
+    everything = PrivacySpent(plan_of(wanted, whole_noise(wanted), rows=1600, cases=400)).with_more(
+        10, COLUMNS + JUDGING
+    )
     assert everything is not None
     plan = everything.plan
     found = {}

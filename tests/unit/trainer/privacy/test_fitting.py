@@ -12,9 +12,9 @@ from scipy.stats import beta
 from torch import Tensor, nn
 
 from appliance.trainer.network import Network
-from appliance.trainer.privacy.accounting import Plan
-from appliance.trainer.privacy.fitting import PrivateFitting
-from appliance.trainer.privacy.gradients import LONGEST, Shortened
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.fitting import DpSgdLoop
+from appliance.trainer.privacy.gradients import LONGEST, PerSampleClipper
 from appliance.trainer.privacy.randomness import SecureRandom
 from appliance.words.errors import OperatorError
 from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
@@ -32,8 +32,8 @@ def moved_to_canary(features: Tensor, noise: float) -> list[float]:
     task = Points(features, layer)
     network = Network(task, 0)
     base = network.content()
-    paid: Any = SimpleNamespace(plan=Plan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), chance=SecureRandom())
-    fitting = PrivateFitting(task, network, TRAINING, 1, paid)
+    paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), chance=SecureRandom())
+    fitting = DpSgdLoop(task, network, TRAINING, 1, paid)
     found = []
     for _ in range(TRIALS):
         network.load(base)
@@ -118,7 +118,7 @@ class Sequences(nn.Module):
 def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> None:
     features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
     task = Points(features, module)
-    shortened = Shortened(task, Network(task, 0))
+    shortened = PerSampleClipper(task, Network(task, 0))
     total, losses = shortened.sum(features, task.training.targets)  # type: ignore[attr-defined]
     assert shortened._is_quick is is_quick
     wanted = [torch.zeros_like(parameter) for parameter in module.parameters()]
@@ -136,11 +136,11 @@ def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> N
 
 def test_a_row_without_a_finite_gradient_counts_for_nothing() -> None:
     features = points(5)
-    whole, _ = Shortened(task := Points(features), Network(task, 0)).sum(
+    whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).sum(
         *next(task.training.batches([torch.arange(4)]))
     )
     features[4] = torch.inf
-    spoilt, _ = Shortened(task, Network(task, 0)).sum(*next(task.training.batches([torch.arange(5)])))
+    spoilt, _ = PerSampleClipper(task, Network(task, 0)).sum(*next(task.training.batches([torch.arange(5)])))
     for one, other in zip(whole, spoilt, strict=True):
         torch.testing.assert_close(one, other)
 

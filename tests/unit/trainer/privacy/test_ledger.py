@@ -9,7 +9,7 @@ import pytest
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.privacy.accounting import epsilon_of
 from appliance.trainer.privacy.ledger import _DEALT_ONCE, LedgerEntry
-from appliance.trainer.trainer import Trained, Trainer
+from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.words.errors import PrivacyError, StateError
 from appliance.words.ids import digest_of
 from tests.unit.trainer.privacy.points import account, study, trainer
@@ -17,7 +17,9 @@ from tests.unit.trainer.privacy.points import account, study, trainer
 GO = threading.Event()
 
 
-def train(here: Trainer, round_: int = 1, resume: TrainingState | None = None) -> tuple[Trained, list[TrainingState]]:
+def train(
+    here: Trainer, round_: int = 1, resume: TrainingState | None = None
+) -> tuple[TrainingResult, list[TrainingState]]:
     states: list[TrainingState] = []
     base = here.initial_model()
     done = here.train(base, round=round_, stop=GO, resume=resume, checkpoint=lambda capture: states.append(capture()))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from appliance.aggregation.counts import Counts
-from appliance.trainer.privacy.accounting import Plan
+from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.opening import open_account
 from appliance.trainer.privacy.randomness import SecureRandom
 from appliance.trainer.privacy.telling import described, tells_quality
@@ -26,9 +26,9 @@ def _seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom.__init__, "__defaults__", (np.random.default_rng(0).bytes,))
 
 
-def plan(rows: int, whole: float = 1.4) -> Plan:
+def plan(rows: int, whole: float = 1.4) -> PrivacyPlan:
     """Return a plan; a ``whole`` of 1.4 is epsilon 3."""
-    return Plan(1e-5, whole, rows, rows, 10, 10, 0.1, 1.0)
+    return PrivacyPlan(1e-5, whole, rows, rows, 10, 10, 0.1, 1.0)
 
 
 def test_quality_is_told_with_noise_and_without_classes(tmp_path: Path) -> None:
