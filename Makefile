@@ -21,8 +21,8 @@ PYTHONS := .pythons
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_explains_itself \
-	$(addprefix tests/unit/,config exchange/envelopes http mesh node operator site steering systemd words) \
-	tests/unit/trainer/tables/test_reading.py tests/unit/trainer/tables/test_trees.py
+	$(addprefix tests/unit/,common config crypto http mesh node operator pki protocol sdk site systemd) \
+	tests/unit/trainer/tabular/test_table.py tests/unit/trainer/tabular/test_boosting.py
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 .DEFAULT_GOAL := help
@@ -102,7 +102,7 @@ nightly: $(READY)
 	tests/models/check.sh large
 	$(BIN)/python -m tests.simulation.raft.chaos --seeds 100000 --processes 2
 	for each in "--size 4" "--size 5" "--size 7 --liars 2" "--size 8 --liars 2" "--size 10 --liars 3"; do \
-		$(BIN)/python -m tests.simulation.raft.liars --seeds 4000 --processes 2 $$each || exit 1; done
+		$(BIN)/python -m tests.simulation.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
 	$(BIN)/python -m tests.virtual.chaos --histories 5000
 	$(BIN)/python -m tests.virtual.byzantine --histories 2000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/virtual/test_every_write.py

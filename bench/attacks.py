@@ -23,18 +23,17 @@ from typing import get_args
 import joblib
 import numpy as np
 
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.state import parse_model, serialise_model
-from appliance.aggregation.strategies import strategy_for
-from appliance.aggregation.tensors import Array, Arrays, parse, serialise
-from appliance.aggregation.validation import check_samples, parse_update
+from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialise, serialise_model
+from appliance.aggregation.update_validation import check_samples, parse_update
+from appliance.common.model_metadata import MOST_SAMPLES
+from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
-from appliance.trainer.examples import Examples, Shard
-from appliance.trainer.images import AnnTask
+from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
-from appliance.words.models import MOST_SAMPLES
-from appliance.words.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
-from bench.judging import judged
+from bench.evaluation import judged
 
 MEMBERS = 5
 SETTINGS = [Aggregation(name) for name in get_args(StrategyName) if name not in SERVER_OPTIMIZERS]

@@ -21,16 +21,16 @@ from pathlib import Path
 from threading import Event
 from typing import get_args
 
-from appliance.aggregation.encoding import check, encode
+from appliance.aggregation.compression import check, encode
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.tensors import Arrays, parse, serialise
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Arrays, parse, serialise
+from appliance.common.model_metadata import Encoding
+from appliance.common.settings import Data, Training
 from appliance.trainer import datasets
-from appliance.trainer.images import AnnTask
+from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.trainer import Trainer
-from appliance.words.models import Encoding
-from appliance.words.settings import Data, Training
-from bench.judging import judged
+from bench.evaluation import judged
 
 MEMBERS = 5
 

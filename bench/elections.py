@@ -16,8 +16,8 @@ import sys
 import time
 from itertools import pairwise
 
-from appliance.local.processes import LocalCluster
-from appliance.local.watch import Safety, statuses
+from appliance.local.cluster import LocalCluster
+from appliance.local.cluster_checks import Safety, statuses
 from bench.watch import trained_leader, training_flat_out
 
 LOOK_EVERY_S = 5.0

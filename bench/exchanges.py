@@ -3,7 +3,7 @@
     python -m bench.exchanges DATA [--rounds 4] [--turns 12]
 
 DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Three real clusters of five nodes run side
-by side: ``sum``, ``sealed``, and ``open``, which is the sealed exchange without its cryptography (``bench.open_node``).
+by side: ``sum``, ``sealed``, and ``open``, which is the sealed exchange without its cryptography (``bench.unencrypted_node``).
 Only one of them trains at a time. They take turns every few rounds, so that whatever else the machine does hits all
 alike. The trainers of the others are stopped meanwhile, because sites also train alone in their spare time. A round's
 seconds are from its opening to its proposal, on the leader's clock; the first round of a turn doesn't count. The result
@@ -24,18 +24,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
 
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.local import processes
-from appliance.local.ports import free_base_port
-from appliance.local.processes import LocalCluster
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName
+from appliance.common.settings import Data, Delivery, Privacy, Rounds
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.local import cluster as processes
+from appliance.local.cluster import LocalCluster, free_base_port
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
-from appliance.words.errors import OperatorError
-from appliance.words.ids import StudyName
-from appliance.words.requests import SetStudyState
-from appliance.words.settings import Data, Delivery, Privacy, Rounds
-from bench import open_node
-from bench.alone import exit_when_terminated
+from appliance.protocol.requests import SetStudyState
+from bench import unencrypted_node
+from bench.isolation import exit_when_terminated
 from bench.rounds import NODES, POLL_S
 
 AT_ONCE = Delivery(window_s=0.0)
@@ -129,7 +128,7 @@ def begun(stack: contextlib.ExitStack, folder: Path, name: str, plan: ClusterPla
 
     def other(*command: object) -> list[str]:
         if name == "open" and command[0] == "run":
-            return [sys.executable, "-P", open_node.__file__, *map(str, command)]
+            return [sys.executable, "-P", unencrypted_node.__file__, *map(str, command)]
         return program(*command)
 
     with mock.patch.object(processes, "program", other):

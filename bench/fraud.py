@@ -15,8 +15,8 @@ import tempfile
 from pathlib import Path
 
 from appliance.local.fraud.payments import SEEDS
-from appliance.local.fraud.story import compare, learn_together, write_files
-from bench.alone import exit_when_terminated
+from appliance.local.fraud.scenario import compare, learn_together, write_files
+from bench.isolation import exit_when_terminated
 
 
 def main() -> None:

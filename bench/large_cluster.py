@@ -2,7 +2,7 @@
 
     python -m bench.large_cluster [--millions 10 100] [--nodes 5] [--rounds 3] [--election-timeout 0.5] [--out FILE]
 
-Real node processes in namespaces of their own (``bench.alone``), with a network of so many parameters
+Real node processes in namespaces of their own (``bench.isolation``), with a network of so many parameters
 (``bench.networks``) on the embedded digits, one epoch a round, back to back, delivered as is the default: along stems,
 within 2 s of when all have finished. All nodes share the machine's cores: a phase takes longer than on machines of
 their own, and a node may hear its leader too late. Each node's status is looked at ten times a second; a phase is what
@@ -31,14 +31,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.local.ports import free_base_port
-from appliance.local.processes import LocalCluster, NodeProcess
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, Round
+from appliance.common.settings import Consensus, Envelopes, Rounds
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
 from appliance.operator.views import Status
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName, Round
-from appliance.words.settings import Consensus, Envelopes, Rounds
-from bench import alone, networks
+from bench import isolation, networks
 
 POLL_S = 0.1
 ROUND_WITHIN_S = 600.0
@@ -102,11 +101,11 @@ def main() -> None:
     parser.add_argument("--election-timeout", type=float, default=0.5, help="seconds")
     parser.add_argument("--out", type=Path, help="where the JSON goes")
     arguments = parser.parse_args()
-    alone.exit_when_terminated()
+    isolation.exit_when_terminated()
     try:
-        if not alone.is_inside():
-            sys.exit(alone.run_again("bench.large_cluster"))
-        alone.end_with_the_outside()
+        if not isolation.is_inside():
+            sys.exit(isolation.run_again("bench.large_cluster"))
+        isolation.end_with_the_outside()
         found = [
             measure(millions, arguments.nodes, arguments.rounds, arguments.election_timeout)
             for millions in arguments.millions
@@ -123,7 +122,7 @@ def main() -> None:
 
 def measure(millions: int, nodes: int, rounds: int, election_timeout_s: float) -> Measured:
     """Run a cluster for the rounds. Raises OperatorError if they don't come in time."""
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, alone.nothing_left():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
         plan = ClusterPlan(
             nodes=nodes,
             base_port=free_base_port(nodes),
@@ -167,9 +166,9 @@ def _watch(cluster: LocalCluster, rounds: int) -> tuple[list[Watched], float, fl
         try:
             following = [threads.submit(_follow, node, ended) for node in cluster.nodes]
             _until_committed(cluster, 1)
-            sent = alone.loopback_bytes()
+            sent = isolation.loopback_bytes()
             trainer_mb = _until_committed(cluster, rounds)
-            sent = alone.loopback_bytes() - sent
+            sent = isolation.loopback_bytes() - sent
         finally:
             ended.set()
         return [future.result() for future in following], sent / 1e6 / (rounds - 1), trainer_mb
@@ -184,13 +183,13 @@ def _until_committed(cluster: LocalCluster, round_: Round) -> float:
         if gone := [node for node in cluster.nodes if not node.is_running]:
             raise OperatorError(f"{gone[0].name} ended:\n{gone[0].last_lines(10)}")
         with contextlib.suppress(OSError):  # a task's process has ended
-            most = max(most, alone.memory_mb(cluster.trainer.pid))
+            most = max(most, isolation.memory_mb(cluster.trainer.pid))
         status = cluster.nodes[0].status()
         if status is None or status.model is None:
             continue
         if status.model.version != seen:
             seen = status.model.version
-            print(f"version {seen} of {round_} (load {alone.load():.1f})", file=sys.stderr, flush=True)
+            print(f"version {seen} of {round_} (load {isolation.load():.1f})", file=sys.stderr, flush=True)
         if status.model.version >= round_:
             return most
     raise OperatorError(f"round {round_} was not committed:\n{cluster.nodes[0].last_lines(10)}")

@@ -11,7 +11,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch.nn.functional import interpolate
 
-from appliance.trainer.examples import Examples, encode
+from appliance.trainer.shards import Examples, encode
 
 TARGET = Path(__file__).parent.parent / "appliance" / "training" / "digits" / "digits.safetensors"
 HELD_OUT = 360

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from torch import nn
 
+from appliance.common.settings import Data, TaskSettings
 from appliance.trainer import datasets
-from appliance.trainer.code import code_digest
-from appliance.trainer.examples import Shard
-from appliance.trainer.images import ImageTask
+from appliance.trainer.image_tasks import ImageTask
+from appliance.trainer.shards import Shard
 from appliance.trainer.task import Task
-from appliance.words.settings import Data, TaskSettings
+from appliance.trainer.task_code import code_digest
 
 FOLDER = Path(__file__).resolve().parents[1]
 _PIXELS, _CLASSES = 28 * 28, 10

@@ -17,11 +17,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.local.fraud.story import TASK, write_files
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Data, Privacy, Rounds, TaskSettings, Training
+from appliance.common.study import Study
+from appliance.local.fraud.scenario import TASK, write_files
 from appliance.local.simulation import Simulation
-from appliance.words.models import Metrics
-from appliance.words.settings import Data, Privacy, Rounds, TaskSettings, Training
-from appliance.words.studies import Study
 
 SITES = 5
 TRAINING = Training(batch_size=600, learning_rate=0.003)

@@ -21,13 +21,12 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.local.ports import free_base_port
-from appliance.local.processes import LocalCluster
+from appliance.common.settings import Data, Delivery, Privacy, Rounds
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.local.cluster import LocalCluster, free_base_port
 from appliance.operator.views import LineageEntry
-from appliance.words.settings import Data, Delivery, Privacy, Rounds
-from bench.alone import exit_when_terminated, memory_mb
-from bench.training_floor import Team, load
+from bench.isolation import exit_when_terminated, memory_mb
+from bench.training_baseline import Team, load
 
 NODES = 5
 WARM_UP_ROUNDS = 2

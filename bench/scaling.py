@@ -5,7 +5,7 @@
 
 ``sum`` is what new studies have. ``direct`` and ``broadcast`` are the sealed exchange with this ``delivery.mode``.
 
-Real node processes in namespaces of their own (``bench.alone``), back to back. The network is the paper's (1.57 MB), or
+Real node processes in namespaces of their own (``bench.isolation``), back to back. The network is the paper's (1.57 MB), or
 with ``--model tiny`` one of 31 KB (``bench.networks``), whose bytes hardly matter; each node has so few images (the
 embedded digits, shared out) that its epoch takes some milliseconds: what is left of a round is overhead. The window in
 which updates are sent is 0, for it is a wait by choice, and elections have time (20 s), for many nodes on few cores
@@ -37,13 +37,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.local.ports import free_base_port
-from appliance.local.processes import LocalCluster
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Consensus, Delivery, Privacy, Rounds, TaskSettings
-from bench import alone, networks
-from bench.fit import exponent
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Consensus, Delivery, Privacy, Rounds, TaskSettings
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.local.cluster import LocalCluster, free_base_port
+from bench import isolation, networks
+from bench.power_law import exponent
 
 Exchange = Literal["sum", "direct", "broadcast"]
 
@@ -92,11 +91,11 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, default="paper")
     parser.add_argument("--out", type=Path, help="where the JSON goes")
     arguments = parser.parse_args()
-    alone.exit_when_terminated()
+    isolation.exit_when_terminated()
     try:
-        if not alone.is_inside():
-            sys.exit(alone.run_again("bench.scaling"))
-        alone.end_with_the_outside()
+        if not isolation.is_inside():
+            sys.exit(isolation.run_again("bench.scaling"))
+        isolation.end_with_the_outside()
         costs, failed = _measure_all(arguments)
     except OperatorError as error:
         sys.exit(str(error))
@@ -111,7 +110,7 @@ def _measure_all(arguments: argparse.Namespace) -> tuple[list[Cost], bool]:
     costs, failed = [], False
     for nodes in arguments.nodes:
         for exchange in arguments.exchanges:
-            _say(f"{nodes} nodes, {exchange} (load {alone.load():.1f})")
+            _say(f"{nodes} nodes, {exchange} (load {isolation.load():.1f})")
             try:
                 costs.append(measure(nodes, exchange, arguments.rounds, MODELS[arguments.model]))
                 _say(f"  {costs[-1]}")  # so that an interrupted run has printed its results so far
@@ -125,7 +124,7 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
     """Run a cluster for the rounds. Raises OperatorError if memory runs out, or if they don't come in time."""
     if (needed := nodes * MB_A_NODE + MB_SPARE) > (free := _available_mb()):
         raise OperatorError(f"left out, it needs about {needed:,} MB of memory and {free:,.0f} MB are available")
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, alone.nothing_left():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
         plan = ClusterPlan(
             nodes=nodes,
             base_port=free_base_port(nodes),
@@ -139,11 +138,11 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
         with LocalCluster.running(create_cluster(Path(folder) / "cluster", plan)) as cluster:
             begins_within = BEGINS_WITHIN_S + BEGINS_WITHIN_S_A_NODE * nodes
             first = _reached(cluster, WARM_UP_ROUNDS, begins_within + ROUND_WITHIN_S * WARM_UP_ROUNDS)
-            sent, used = alone.loopback_bytes(), _cpu_s()
-            with alone.MemoryWatch(every_s=5.0) as memory:
+            sent, used = isolation.loopback_bytes(), _cpu_s()
+            with isolation.MemoryWatch(every_s=5.0) as memory:
                 last = _reached(cluster, first + rounds, ROUND_WITHIN_S * rounds)
             done = (last - first) * nodes
-            mb, cpu = (alone.loopback_bytes() - sent) / 1e6 / done, (_cpu_s() - used) / done
+            mb, cpu = (isolation.loopback_bytes() - sent) / 1e6 / done, (_cpu_s() - used) / done
             lineage = cluster.nodes[0].lineage()[first : last + 1]
     return Cost(
         nodes=nodes,
@@ -155,7 +154,7 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
         mb=mb,
         pss_mb=memory.peak.pss / nodes,
         term=lineage[-1].term,
-        load=alone.load(),
+        load=isolation.load(),
     )
 
 
@@ -183,7 +182,7 @@ def _reached(cluster: LocalCluster, version: int, within_s: float) -> int:
 def _cpu_s() -> float:
     """Return the processor seconds of all other processes here. Parents' figures include their ended children."""
     ticks = 0
-    for process in alone.others():
+    for process in isolation.others():
         with contextlib.suppress(OSError):  # it has ended
             fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
             ticks += sum(int(field) for field in fields[11:15])

@@ -27,14 +27,14 @@ import joblib
 import msgspec
 import numpy as np
 
-from appliance.aggregation.coarse import coarse
+from appliance.aggregation.count_rounding import coarse
+from appliance.common.settings import Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
-from appliance.trainer.examples import Shard
-from appliance.trainer.images import AnnTask
+from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.shards import Shard
 from appliance.trainer.trainer import Trainer
-from appliance.words.settings import Aggregation, Data, StrategyName, Training
 from bench.attacks import MEMBERS, aggregate, train
-from bench.judging import judged
+from bench.evaluation import judged
 
 Curves = Mapping[str, Sequence[Sequence[float]]]
 """By strategy and seed: the accuracies of the initial model and after each round."""

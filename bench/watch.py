@@ -6,11 +6,10 @@ from contextlib import contextmanager
 
 from rich.console import Console
 
-from appliance.local.experiment.laboratory import ExperimentRunner
-from appliance.local.experiment.progress import Reporter
-from appliance.local.processes import LocalCluster, NodeProcess
-from appliance.local.watch import leader_of_all, until
-from appliance.words.settings import Data
+from appliance.common.settings import Data
+from appliance.local.cluster import LocalCluster, NodeProcess
+from appliance.local.cluster_checks import leader_of_all, until
+from appliance.local.experiment.runner import ExperimentRunner, Reporter
 
 
 @contextmanager

@@ -25,21 +25,21 @@ __all__ = [
 
 if TYPE_CHECKING:
     from appliance.aggregation.counts import Counts
+    from appliance.common.errors import NodeGoneError, OperatorError
+    from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work
-    from appliance.steering.node import Node
     from appliance.trainer.datasets import load
     from appliance.trainer.task import Samples, Stored, Task
     from appliance.trainer.vision import declare_operators
-    from appliance.words.errors import NodeGoneError, OperatorError
 else:
     # Type checkers don't see this: with it, they would take any name for one of this module.
     from importlib import import_module
 
     _HOMES = {
         "Counts": "appliance.aggregation.counts",
-        "Node": "appliance.steering.node",
-        "NodeGoneError": "appliance.words.errors",
-        "OperatorError": "appliance.words.errors",
+        "Node": "appliance.sdk.node",
+        "NodeGoneError": "appliance.common.errors",
+        "OperatorError": "appliance.common.errors",
         "RoundOverError": "appliance.site.client",
         "Samples": "appliance.trainer.task",
         "Site": "appliance.site.client",

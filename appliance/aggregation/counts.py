@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, fields, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation import digits, scores
-from appliance.aggregation.digits import Digits
-from appliance.words import amounts
-from appliance.words.errors import RemoteError
-from appliance.words.models import Metrics
+from appliance.aggregation import score_histograms, wide_integers
+from appliance.aggregation.wide_integers import Digits
+from appliance.common import metrics as amounts
+from appliance.common.errors import RemoteError
+from appliance.common.model_metadata import Metrics
 
 MOST_CASES = 10_000_000
 """Of one site: the sum over 100,000 sites fits in 64 bits, whatever each of them claims."""
@@ -40,7 +40,7 @@ class Counts:
         answers: int64 [3, classes]: true positives, cases predicted to be of the class, cases that are of the class.
         levels: int64 [3, 10]: for each tenth of confidence the sum of confidences in millionths, the cases whose most
             likely class was the true one, and all cases; [3, 0] without classes.
-        histograms: int64, of the shape that ``scores.shape`` says.
+        histograms: int64, of the shape that ``score_histograms.shape`` says.
         own: the sum of each of the task's own metrics, in millionths, by name.
         defined: for how many cases each of these has a value.
     """
@@ -63,7 +63,7 @@ class Counts:
             metrics: the names of the task's own metrics.
         """
         levels = _LEVELS if classes else 0
-        empty = (np.zeros(shape, np.int64) for shape in ((3, classes), (3, levels), scores.shape(classes)))
+        empty = (np.zeros(shape, np.int64) for shape in ((3, classes), (3, levels), score_histograms.shape(classes)))
         own = dict.fromkeys(metrics, 0)
         return cls(0, 0, 0, *empty, own=own, defined=dict(own))
 
@@ -85,7 +85,7 @@ class Counts:
         cases, classes = logits.shape
         largest = float(np.finfo(np.float32).max)
         finite = np.nan_to_num(logits.astype(np.float64), nan=0.0, posinf=largest, neginf=-largest)
-        odds, predicted = scores.log_odds(finite), finite.argmax(1)
+        odds, predicted = score_histograms.log_odds(finite), finite.argmax(1)
         hits = predicted == targets
         answers = [np.bincount(each, minlength=classes) for each in (targets[hits], predicted, targets)]
         confidence = np.rint(_MILLION / (1 + np.exp(-odds.max(1)))).astype(np.int64)
@@ -93,7 +93,7 @@ class Counts:
         levels = np.zeros((3, _LEVELS), np.int64)
         for row, each in enumerate((confidence, hits, 1)):
             np.add.at(levels[row], level, each)
-        histograms = scores.histograms(odds, targets)
+        histograms = score_histograms.histograms(odds, targets)
         return cls(cases, right, _millionths(loss, cases), np.array(answers, np.int64), levels, histograms)
 
     def with_own(self, means: Mapping[str, float], defined: Mapping[str, int] | None = None) -> "Counts":
@@ -139,17 +139,17 @@ class Counts:
         wide = 2 + none.answers.size + none.levels.size
         lengths = _SUM_BYTES, 8 * wide, 4 * none.histograms.size, _SUM_BYTES * len(none.own)
         loss, numbers, histograms, own, defined = np.split(sums, np.cumsum(lengths) // 2)
-        cases, right, *rest = digits.totals(numbers, 8).tolist()
+        cases, right, *rest = wide_integers.totals(numbers, 8).tolist()
         answers, levels = np.split(np.array(rest, np.int64), [none.answers.size])
         counts = cls(
             cases,
             right,
-            digits.signed_totals(loss, _SUM_BYTES)[0],
+            wide_integers.signed_totals(loss, _SUM_BYTES)[0],
             answers.reshape(none.answers.shape),
             levels.reshape(none.levels.shape),
-            digits.totals(histograms, 4).reshape(none.histograms.shape),
-            own=dict(zip(none.own, digits.signed_totals(own, _SUM_BYTES), strict=True)),
-            defined=dict(zip(none.own, digits.totals(defined, _ROWS_BYTES).tolist(), strict=True)),
+            wide_integers.totals(histograms, 4).reshape(none.histograms.shape),
+            own=dict(zip(none.own, wide_integers.signed_totals(own, _SUM_BYTES), strict=True)),
+            defined=dict(zip(none.own, wide_integers.totals(defined, _ROWS_BYTES).tolist(), strict=True)),
         )
         if problem := _contradiction(counts, sites):
             raise RemoteError(f"the counts contradict each other: {problem}")
@@ -214,7 +214,7 @@ class Counts:
             each = 2 * hit / (predicted + actual)
             f1 = float(each[1] if self.classes == 2 else each.mean())
             if len(self.histograms):
-                area, precision = np.mean([scores.areas(*pair) for pair in self.histograms], axis=0).tolist()
+                area, precision = np.mean([score_histograms.areas(*pair) for pair in self.histograms], axis=0).tolist()
         usual = float(self.answers[2].max() / self.cases)
         return Metrics(accuracy, loss, self.cases, f1, area, precision, min(error, 1.0), own, usual)
 

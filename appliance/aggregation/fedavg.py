@@ -7,10 +7,10 @@ from collections.abc import Iterable
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.numbers import Weights, parts
+from appliance.aggregation.lazy_arrays import Weights, parts
+from appliance.aggregation.serialization import Array, Arrays, count_of
 from appliance.aggregation.strategy import check_layout, check_update
-from appliance.aggregation.tensors import Array, Arrays, count_of
-from appliance.words.models import ModelLayout, TensorLayout
+from appliance.common.model_metadata import ModelLayout, TensorLayout
 
 
 class FedAvg:

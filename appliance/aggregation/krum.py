@@ -10,10 +10,10 @@ Sample counts have no effect. The work grows with the square of the number of up
 import math
 
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.held import HeldUpdates, squared_distances
-from appliance.aggregation.numbers import Weights
-from appliance.aggregation.tensors import Arrays
-from appliance.words.models import ModelLayout
+from appliance.aggregation.lazy_arrays import Weights
+from appliance.aggregation.serialization import Arrays
+from appliance.aggregation.strategy import HeldUpdates, squared_distances
+from appliance.common.model_metadata import ModelLayout
 
 
 class Krum:

@@ -12,14 +12,14 @@ from pathlib import Path
 import click
 
 from appliance.cli.options import config_option
+from appliance.common.errors import ApplianceError, OperatorError
+from appliance.common.study import Study
 from appliance.config.config import Config, load
 from appliance.config.study_file import load_study, load_with_notice, read_initial
 from appliance.config.toml import read
 from appliance.node.preflight import examine
 from appliance.site.client import INSTALLED
-from appliance.trainer.libraries import import_problem
-from appliance.words.errors import ApplianceError, OperatorError
-from appliance.words.studies import Study
+from appliance.trainer.import_errors import import_problem
 
 NODE, TRAINER = "p2pfl-node", "p2pfl-trainer"
 """The users of the installed services. The first has the keys and the network, the second has the data."""
@@ -108,7 +108,7 @@ def _as_user(name: str, work: Callable[[], str]) -> str:
 
 def _try_to_train(config: Config, study: Study, initial: bytes | None) -> str:
     from appliance.trainer.session import trainer_for  # noqa: PLC0415 - loads PyTorch, a second
-    from appliance.trainer.tables.matching import match_report  # noqa: PLC0415 - needs PyArrow, which a node lacks
+    from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - needs PyArrow, which a node lacks
 
     code = config.studies.code
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:

@@ -6,13 +6,13 @@ import click
 import safetensors.numpy
 from rich.text import Text
 
-from appliance.aggregation.sums import POOLED
+from appliance.aggregation.column_statistics import POOLED
 from appliance.cli.options import config_option
-from appliance.cli.tables import console, table
+from appliance.cli.rendering import console, table
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import shown
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.words.errors import OperatorError
-from appliance.words.text import shown
 
 
 @click.group()
@@ -25,8 +25,8 @@ def data() -> None:
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
     """Show the columns of this site's table NAME. Nothing of it leaves this machine."""
-    from appliance.trainer.tables.naming import ColumnMapping  # noqa: PLC0415 - only this command reads tables
-    from appliance.trainer.tables.reading import Table  # noqa: PLC0415 - needs PyArrow
+    from appliance.trainer.tabular.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
+    from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
 
     tables = {key: each for key, each in load(file).data.items() if each.source == "table"}
     if not tables:

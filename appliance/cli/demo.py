@@ -13,15 +13,13 @@ from rich.console import Console
 
 from appliance.cli.init import ImageSource
 from appliance.cli.options import program
-from appliance.config.cluster import create_cluster
-from appliance.local import paper
+from appliance.common.errors import OperatorError
+from appliance.config.cluster_init import create_cluster
+from appliance.local import paper_results
+from appliance.local.cluster import LocalCluster, interruptible
 from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
-from appliance.local.demo.plans import plan
-from appliance.local.demo.stay import stay as stay_up
-from appliance.local.demo.story import Story
-from appliance.local.interruption import interruptible
-from appliance.local.processes import LocalCluster
-from appliance.words.errors import OperatorError
+from appliance.local.demo.interactive import stay as stay_up
+from appliance.local.demo.scenario import Story, plan
 
 SMALLEST = 3
 LOG_LINES_ON_FAILURE = 8
@@ -63,7 +61,8 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
 
 
 def _find_fraud(console: Console, folder: Path) -> None:
-    from appliance.local.fraud import payments, story  # noqa: PLC0415 - loads PyTorch, which not all stories need
+    from appliance.local.fraud import payments  # noqa: PLC0415 - loads PyTorch, which not all stories need
+    from appliance.local.fraud import scenario as story  # noqa: PLC0415 - loads PyTorch, which not all stories need
 
     def say(text: str) -> None:
         console.print(text, highlight=False, soft_wrap=True)
@@ -109,7 +108,7 @@ def _perform(console: Console, cluster: LocalCluster, rounds: int, *, is_mnist: 
     console.print(
         f"\n{len(story.lineage) - 1} rounds in {time.monotonic() - started:.0f} s. The leader was killed in round "
         f"{story.killed_in_round}. Another one led after {story.election_s:.2f} s (the paper: "
-        f"{paper.NEW_LEADER_S:.0f} s), and the round was committed after {story.recovery_s:.2f} s. Nobody trained "
+        f"{paper_results.NEW_LEADER_S:.0f} s), and the round was committed after {story.recovery_s:.2f} s. Nobody trained "
         "twice, and all nodes have the same models.",
         highlight=False,
     )

@@ -6,12 +6,12 @@ from pathlib import Path
 import click
 
 from appliance.cli.options import config_option
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName
 from appliance.config.config import load
 from appliance.evidence import check
 from appliance.operator.client import NodeApi
 from appliance.storage.files import write_atomically
-from appliance.words.errors import OperatorError
-from appliance.words.ids import StudyName
 
 
 @click.command(short_help="Write a file that shows auditors how a study's models came about.")

@@ -12,17 +12,16 @@ from rich.console import Console
 
 from appliance import __version__
 from appliance.cli.init import ImageSource
+from appliance.common.settings import Data
+from appliance.local.cluster import interruptible
 from appliance.local.experiment import report
 from appliance.local.experiment.failover import failover
-from appliance.local.experiment.laboratory import ExperimentRunner
+from appliance.local.experiment.leader_rotation import rotation
 from appliance.local.experiment.learning_rate import learning_rate
-from appliance.local.experiment.progress import Reporter
 from appliance.local.experiment.result import Result
-from appliance.local.experiment.rotation import rotation
+from appliance.local.experiment.runner import ExperimentRunner, Reporter
 from appliance.local.experiment.table_one import table_one
 from appliance.local.experiment.table_two import table_two
-from appliance.local.interruption import interruptible
-from appliance.words.settings import Data
 
 _Run = Callable[[ExperimentRunner], Result]
 

@@ -7,9 +7,9 @@ from typing import Literal, cast
 import click
 
 from appliance.cli.options import program
-from appliance.config.cluster import ClusterPlan, create_cluster, privacy_for
-from appliance.trainer.code import code_digest
-from appliance.words.settings import Data, TaskSettings
+from appliance.common.settings import Data, TaskSettings
+from appliance.config.cluster_init import ClusterPlan, create_cluster, privacy_for
+from appliance.trainer.task_code import code_digest
 
 NODES = 5
 

@@ -6,11 +6,11 @@ from typing import Any
 import click
 
 from appliance import __version__
-from appliance.cli.answer import check_what_is_written
+from appliance.cli.cpu_check import check_processor
 from appliance.cli.options import PROGRAM
-from appliance.cli.processor import check_processor
-from appliance.words.errors import OperatorError
-from appliance.words.text import shown
+from appliance.cli.stdout import check_what_is_written
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import shown
 
 _COMMANDS = {
     "init": "init",

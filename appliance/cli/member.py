@@ -7,15 +7,15 @@ import click
 import msgspec
 
 from appliance.cli.options import config_option
+from appliance.common.absence import listed
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.quorum import quorum
+from appliance.common.settings import Host, Member
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import MembersView, Status
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName
-from appliance.words.quorum import quorum
-from appliance.words.requests import AddMember, EnableBft, Finalize, RemoveMember
-from appliance.words.settings import Host, Member
-from appliance.words.sites import listed
+from appliance.protocol.requests import AddMember, EnableBft, Finalize, RemoveMember
 
 CAUGHT_UP_WITHIN_S = 60.0
 REMOVED_WITHIN_S = 15.0

@@ -11,22 +11,22 @@ import msgspec
 import safetensors.numpy
 from numpy.typing import NDArray
 
-from appliance.aggregation.difference import Distance, difference
-from appliance.aggregation.state import RESERVED
+from appliance.aggregation.distance import Distance, difference
+from appliance.aggregation.serialization import RESERVED
 from appliance.cli.options import config_option
+from appliance.common.errors import OperatorError
+from appliance.common.ids import StudyName, Version
+from appliance.common.metrics import ACCURACY, MetricSpec
+from appliance.common.text_sanitizing import shown
 from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
+from appliance.protocol.requests import RollBack
 from appliance.site.client import INSTALLED
 from appliance.storage.files import write_atomically
-from appliance.words.errors import OperatorError
-from appliance.words.ids import StudyName, Version
-from appliance.words.measures import ACCURACY, MetricSpec
-from appliance.words.requests import RollBack
-from appliance.words.text import shown
 
 if TYPE_CHECKING:  # loads PyTorch, a second
-    from appliance.trainer.own.answering import PersonalizedModel
+    from appliance.trainer.personalization.ensemble import PersonalizedModel
 
 COMMITTED_WITHIN_S = 60.0
 POLL_S = 0.2
@@ -121,9 +121,9 @@ def export(
     content = api.model(entry)
     notes = _notes(entry, config.cluster.name, form)
     if form == "torch":
-        from appliance.trainer import tasks  # noqa: PLC0415 - loads PyTorch, too
-        from appliance.trainer.own.answering import kept_for  # noqa: PLC0415 - loads PyTorch, too
-        from appliance.trainer.serving import TORCH_VERSION, program_of  # noqa: PLC0415 - loads PyTorch, too
+        from appliance.trainer import task_loader  # noqa: PLC0415 - loads PyTorch, too
+        from appliance.trainer.export import TORCH_VERSION, program_of  # noqa: PLC0415 - loads PyTorch, too
+        from appliance.trainer.personalization.ensemble import kept_for  # noqa: PLC0415 - loads PyTorch, too
 
         learned = api.study(entry.study).study
         settings = learned.task
@@ -133,7 +133,7 @@ def export(
         kept = kept_for(_trainers_folder(config), entry.study, entry.digest) if own else None
         if settings.data not in config.data:
             raise OperatorError(f"this site has no data called {settings.data}, by which the program is tried")
-        task = tasks.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
+        task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
         content = program_of(task, content, {NOTES: notes.decode()}, learned.training.seed, kept)
     for path, written in ((out, content), (notes_file, notes + b"\n")):
         write_atomically(path, written, 0o644, may_replace=force)
@@ -184,7 +184,7 @@ def predict(
     TABLE is a CSV or Parquet file. Each row gets its likeliest class, and how likely each class is; or
     the amount to expect, and the two ends between which 80 % of all rows should lie.
     """
-    from appliance.trainer.tables import predicting  # noqa: PLC0415 - loads PyTorch, a second
+    from appliance.trainer.tabular import predict as predicting  # noqa: PLC0415 - loads PyTorch, a second
 
     _keep_safe(out, force=force)
     config = load(file)
@@ -206,7 +206,7 @@ def predict(
 
 def _own_part(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
     """Return this site's own model for a common one, if any, and a text that says where the answers come from."""
-    from appliance.trainer.own.answering import kept_for  # noqa: PLC0415 - loads PyTorch, a second
+    from appliance.trainer.personalization.ensemble import kept_for  # noqa: PLC0415 - loads PyTorch, a second
 
     try:
         return kept_for(_trainers_folder(config), entry.study, entry.digest), "the common model and this site's own one"

@@ -8,17 +8,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from appliance.cli.options import config_option
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import shown
 from appliance.config.config import load
-from appliance.mesh.pki.authority import Authority, certificate_pem, key_pem, new_key, request_pem
-from appliance.mesh.pki.certificates import MALFORMED, cluster_of, node_name_of
-from appliance.mesh.pki.identity import read_certificate
-from appliance.mesh.pki.registry import CaStore
-from appliance.mesh.pki.trust import TrustStore
 from appliance.operator.client import NodeApi
+from appliance.pki.authority import Authority, certificate_pem, key_pem, new_key, request_pem
+from appliance.pki.ca_store import CaStore
+from appliance.pki.certificates import MALFORMED, cluster_of, node_name_of
+from appliance.pki.identity import read_certificate
+from appliance.pki.trust_store import TrustStore
 from appliance.storage.files import write_atomically
-from appliance.storage.guarded import read_file, read_guarded
-from appliance.words.errors import OperatorError
-from appliance.words.text import shown
+from appliance.storage.secret_files import read_file, read_guarded
 
 _FILE = click.Path(path_type=Path)
 _SOON_DAYS = 30

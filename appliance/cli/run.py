@@ -11,15 +11,14 @@ from pathlib import Path
 
 import click
 
-from appliance.cli import logs
+from appliance.cli import log_setup
 from appliance.cli.options import config_option
+from appliance.common.absence import listed
+from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.local.interruption import interruptible
-from appliance.local.processes import LocalCluster, NodeProcess, program
+from appliance.local.cluster import LocalCluster, NodeProcess, interruptible, program
 from appliance.operator.client import NodeApi
 from appliance.systemd.journal import JournalHandler
-from appliance.words.errors import OperatorError
-from appliance.words.sites import listed
 
 _M_ARENA_MAX = -8  # malloc.h
 
@@ -36,7 +35,7 @@ def run(file: Path, folder: Path | None, *, with_trainer: bool) -> None:
         _run_all(folder, with_trainer=with_trainer)
         return
     config = load(file)
-    journal = logs.set_up(config.node, config.logging.level)
+    journal = log_setup.set_up(config.node, config.logging.level)
     _keep_memory_together()
     trainer = program("trainer", "--config", file, "--parent", os.getpid()) if with_trainer else ()
     asyncio.run(_run(file, journal, trainer))

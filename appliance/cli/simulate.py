@@ -14,17 +14,17 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.init import DataSource
-from appliance.cli.tables import console, table
+from appliance.cli.rendering import console, table
+from appliance.common.errors import OperatorError
+from appliance.common.metrics import MetricSpec
+from appliance.common.model_metadata import Gain, Metrics
+from appliance.common.settings import Aggregation, Data, StrategyName
+from appliance.common.study import Study
 from appliance.config.study_file import load_study
 from appliance.local.experiment.plots import are_possible, draw_all
 from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation import Simulation
-from appliance.operator.learning import judged_by
-from appliance.words.errors import OperatorError
-from appliance.words.measures import MetricSpec
-from appliance.words.models import Gain, Metrics
-from appliance.words.settings import Aggregation, Data, StrategyName
-from appliance.words.studies import Study
+from appliance.operator.formatting import judged_by
 
 ROUNDS = 10
 

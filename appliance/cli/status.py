@@ -15,13 +15,12 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.options import config_option
-from appliance.cli.tables import console, is_read_by_people, table
+from appliance.cli.rendering import console, is_read_by_people, table
+from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.operator.durations import duration
-from appliance.operator.learning import in_short
+from appliance.operator.formatting import duration, in_short
 from appliance.operator.views import Status, StudyView
-from appliance.words.errors import OperatorError
 
 REFRESH_S = 1.0
 MOST_FINISHED = 3

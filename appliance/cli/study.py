@@ -12,18 +12,18 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.options import config_option
-from appliance.cli.tables import console, table
+from appliance.cli.rendering import console, table
+from appliance.common.absence import REASONS, REFUSED
+from appliance.common.ids import short
+from appliance.common.settings import LEAST_UPDATES, Data, TaskSettings
 from appliance.config.config import Config, load
 from appliance.config.study_file import load_with_notice, read_initial, render_study
 from appliance.operator.client import NodeApi
-from appliance.operator.learning import in_short
+from appliance.operator.formatting import in_short
 from appliance.operator.views import StudyDetails
-from appliance.steering import deciding
-from appliance.trainer.code import differences
-from appliance.words.ids import short
-from appliance.words.requests import SetStudyState
-from appliance.words.settings import LEAST_UPDATES, Data, TaskSettings
-from appliance.words.sites import REASONS, REFUSED
+from appliance.protocol.requests import SetStudyState
+from appliance.sdk import approval
+from appliance.trainer.task_code import differences
 
 NAME = click.argument("name")
 _EXCHANGES = {
@@ -51,7 +51,7 @@ def start(file: Path, study_file: Path) -> None:
     if notice:
         click.echo(notice, err=True)
     click.echo(f"this site's trainer tries the study{makes}", err=True)
-    deciding.start(file, found, initial)
+    approval.start(file, found, initial)
     click.echo(f"the study {found.name} is started: {api.study(found.name).view.text}")
 
 
@@ -133,7 +133,7 @@ def _facts(found: StudyDetails, config: Config) -> Iterator[tuple[str, str]]:
 def _fit(task: TaskSettings, here: Data | None) -> list[str]:
     """Return how well each column of this site's table fits; empty if no trainer is installed to read the table."""
     try:
-        matching = importlib.import_module("appliance.trainer.tables.matching")
+        matching = importlib.import_module("appliance.trainer.tabular.schema_check")
     except ModuleNotFoundError:
         return []
     found: list[str] = matching.match_report(task, here)
@@ -146,7 +146,7 @@ def _fit(task: TaskSettings, here: Data | None) -> list[str]:
 @click.option("--digest", default="", help="Approve only what study show has shown under this digest.")
 def approve(file: Path, name: str, digest: str) -> None:
     """Let a study use this site's data. Look at it before: p2pfl-node study show NAME."""
-    deciding.decide(file, name, approves=True, digest=digest)
+    approval.decide(file, name, approves=True, digest=digest)
     click.echo(f"this site takes part in {name}: {NodeApi(load(file).state).study(name).view.text}")
 
 
@@ -155,7 +155,7 @@ def approve(file: Path, name: str, digest: str) -> None:
 @NAME
 def refuse(file: Path, name: str) -> None:
     """Keep a study from this site's data, from now on. It may have been approved before."""
-    deciding.decide(file, name, approves=False)
+    approval.decide(file, name, approves=False)
     click.echo(f"this site takes no part in {name}; updates that it has sent stay in the models")
 
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from appliance.cli import logs
+from appliance.cli import log_setup
+from appliance.common.clock import system_clock
+from appliance.common.study import Study
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.site.client import SOCKET
 from appliance.trainer.approvals import Approvals
-from appliance.words.clock import system_clock
-from appliance.words.studies import Study
 
 if TYPE_CHECKING:
     from appliance.trainer.session import Session
@@ -42,7 +42,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     """Train for this machine's node until SIGTERM or Ctrl-C: reads the data, and needs no network and no keys."""
     os.nice(NICENESS)
     configs = [load(file) for file in files]
-    logs.set_up(configs[0].node, configs[0].logging.level)
+    log_setup.set_up(configs[0].node, configs[0].logging.level)
     from appliance.trainer.supervisor import Supervised, Supervisor, end_with  # noqa: PLC0415 - loads PyTorch
 
     if parent is not None:
@@ -61,10 +61,10 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 
 def _session(config: Config, folder: Path, study: Study) -> "Session":
-    from appliance.trainer.own.model import LocalModel  # noqa: PLC0415 - loads PyTorch, a second
+    from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - loads PyTorch, a second
     from appliance.trainer.session import Session, trainer_for  # noqa: PLC0415 - as above
 
-    logs.set_up(config.node, config.logging.level)
+    log_setup.set_up(config.node, config.logging.level)
     learner = trainer_for(study, config.data, config.trainer, folder, config.studies.code)
     save_s = config.trainer.checkpoint_s
     own = None if study.only_judges else LocalModel(learner, study, folder, save_s=save_s, clock=system_clock)

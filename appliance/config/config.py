@@ -6,13 +6,9 @@ from typing import Any
 
 import msgspec
 
-from appliance.config.toml import read, typed
-from appliance.consensus.places import membership_of
-from appliance.raft.membership import check_size
-from appliance.words.errors import ConfigurationError, OperatorError
-from appliance.words.hours import Hours
-from appliance.words.ids import DataName, NodeName
-from appliance.words.settings import (
+from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.common.ids import DataName, NodeName
+from appliance.common.settings import (
     Cluster,
     Consensus,
     Data,
@@ -26,6 +22,10 @@ from appliance.words.settings import (
     Section,
     StudiesSettings,
 )
+from appliance.common.training_hours import Hours
+from appliance.config.toml import read, typed
+from appliance.consensus.addresses import membership_of
+from appliance.raft.membership import check_size
 
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
 

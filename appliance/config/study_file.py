@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.common.settings import Delivery
+from appliance.common.study import Study, can_sum, problem_of
 from appliance.config.template import lines, section, tables
 from appliance.config.toml import converted, read, typed
-from appliance.trainer.tables import options
-from appliance.words.errors import ConfigurationError, OperatorError
-from appliance.words.settings import Delivery
-from appliance.words.studies import Study, can_sum, problem_of
+from appliance.trainer.tabular import options
 
 OTHER_STUDY = "study:"
 """Begins ``Study.initial`` if that names another study."""

@@ -6,10 +6,10 @@ from typing import TypeVar
 
 import msgspec
 
-from appliance.operator.permission import advice
-from appliance.words.errors import ConfigurationError
-from appliance.words.mistakes import describe
-from appliance.words.text import shown
+from appliance.common.errors import ConfigurationError
+from appliance.common.text_sanitizing import shown
+from appliance.common.validation_errors import describe
+from appliance.operator.auth import advice
 
 T = TypeVar("T")
 

@@ -11,26 +11,22 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from appliance.consensus.application import StateMachine
-from appliance.consensus.liveness import Liveness
-from appliance.consensus.losses import LogFaultMonitor
-from appliance.consensus.partners import PeerAddresses
-from appliance.consensus.places import check_places, members_of, membership_of
-from appliance.consensus.signatures import Signatures
-from appliance.consensus.status import ConsensusStatus, status_of
-from appliance.consensus.transport import Transport
+from appliance.common.clock import Clock
+from appliance.common.errors import ApplianceError, OperatorError, RemoteError
+from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.log_throttle import Throttle
+from appliance.common.settings import Cluster, Consensus, Member
+from appliance.consensus.addresses import check_places, members_of, membership_of
+from appliance.consensus.interfaces import Signatures, StateMachine, Transport
+from appliance.consensus.peers import Liveness, PeerAddresses
+from appliance.consensus.status import ConsensusStatus, LogFaultMonitor, status_of
 from appliance.raft.core import Raft
 from appliance.raft.membership import alternatives
 from appliance.raft.membership import membership_of as membership_of_entry
 from appliance.raft.messages import Entry, Index, RaftMessage, check_proposal, decode, encode
 from appliance.raft.ready import Ready, RoleChange
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
-from appliance.storage.log import ConsensusLog
-from appliance.words.clock import Clock
-from appliance.words.errors import ApplianceError, OperatorError, RemoteError
-from appliance.words.ids import Monotonic, NodeName, Term
-from appliance.words.settings import Cluster, Consensus, Member
-from appliance.words.throttle import Throttle
+from appliance.storage.wal import ConsensusLog
 
 T = TypeVar("T")
 

@@ -12,17 +12,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from appliance.consensus.application import StateMachine
-from appliance.consensus.liveness import Liveness
-from appliance.consensus.places import membership_of
+from appliance.common.clock import Clock
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import NodeName, Term
+from appliance.common.settings import Cluster, Consensus, Member
+from appliance.consensus.addresses import membership_of
+from appliance.consensus.interfaces import StateMachine
+from appliance.consensus.peers import Liveness
 from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, load, read_secret
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
-from appliance.words.clock import Clock
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import NodeName, Term
-from appliance.words.settings import Cluster, Consensus, Member
 
 _log = logging.getLogger(__name__)
 

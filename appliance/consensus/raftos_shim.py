@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from cryptography.fernet import InvalidToken
 
-from appliance.storage.guarded import read_guarded
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Consensus
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Consensus
+from appliance.storage.secret_files import read_guarded
 
 SECRET_SIZE = 32
 

@@ -6,17 +6,17 @@ from typing import Any
 
 import msgspec
 
+from appliance.common.ids import NodeName, RequestId
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.study import Study
 from appliance.evidence.store import Found, said
-from appliance.raft.beginning import TERMS
-from appliance.raft.chain import digest_of
-from appliance.raft.durable import VoterHistory
+from appliance.protocol.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, read_demand
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.hash_chain import digest_of
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
-from appliance.raft.proof import content_of
-from appliance.words.ids import NodeName, RequestId
-from appliance.words.models import GlobalModel
-from appliance.words.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, read_demand
-from appliance.words.studies import Study
+from appliance.raft.quorum_certificates import content_of
+from appliance.raft.recovery import TERMS
 
 FORMAT = "p2pfl-node evidence 1"
 

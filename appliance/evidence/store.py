@@ -15,16 +15,16 @@ from typing import NamedTuple, TypeGuard
 
 import msgspec
 
-from appliance.raft.durable import VoterHistory
+from appliance.common.ids import StudyName, Version
+from appliance.common.model_metadata import GlobalModel
+from appliance.protocol.log_entries import Said, read_entry
+from appliance.protocol.requests import SetApproval, SignedRequest, StartStudy, read_demand
+from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
-from appliance.raft.stretch import CertifiedEntries
+from appliance.raft.ready import CertifiedEntries
 from appliance.rounds.lineage import MOST
-from appliance.storage import frames
+from appliance.storage import wal
 from appliance.storage.files import read_if_there, set_aside, state_error, write_atomically, write_fully
-from appliance.words.entries import Said, read_entry
-from appliance.words.ids import StudyName, Version
-from appliance.words.models import GlobalModel
-from appliance.words.requests import SetApproval, SignedRequest, StartStudy, read_demand
 
 TRIM_AFTER = MOST
 """After this many new stretches, the oldest versions are removed."""
@@ -92,7 +92,7 @@ class EvidenceStore:
 
     def _mend(self, content: bytes, end: int) -> None:
         """Cut off the unreadable end. If it isn't just an unfinished write, keep a copy of the whole file."""
-        if frames.is_of_another_version(content, end) or not frames.is_torn(content, end):
+        if wal.is_of_another_version(content, end) or not wal.is_torn(content, end):
             kept = set_aside(self._path).name
             _log.warning("%s can't be read from byte %d on; the whole file is kept as %s", self._path, end, kept)
         write_atomically(self._path, content[:end])
@@ -113,14 +113,14 @@ class EvidenceStore:
                     case CertifiedEntries() as stretch, VoterHistory() as roll:
                         self._write_stretch(stretch, roll)
                     case QuorumCertificate() as first, QuorumCertificate() as second:
-                        self._append(frames.frame(_encoder.encode(_Kept(contradiction=(first, second)))))
+                        self._append(wal.frame(_encoder.encode(_Kept(contradiction=(first, second)))))
                 self._waiting.popleft()
 
     def _write_stretch(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
         news = stretch.after(self._last)
         if news is None or not any(map(said, news.entries)):
             return
-        self._append(frames.frame(_encoder.encode(_Kept(None if roll == self._roll else roll, news))))
+        self._append(wal.frame(_encoder.encode(_Kept(None if roll == self._roll else roll, news))))
         self._roll, self._last = roll, news.proof.claim.mark.index
         self._frames += 1
         if self._frames >= self._trim_at:
@@ -160,13 +160,13 @@ class EvidenceStore:
         newest: dict[StudyName, Version] = {}
         for _, stretch in everything.stretches:
             newest |= {model.study: model.version for model in map(said, stretch.entries) if _is_version(model)}
-        kept = [frames.frame(_encoder.encode(_Kept(contradiction=pair))) for pair in everything.contradictions]
+        kept = [wal.frame(_encoder.encode(_Kept(contradiction=pair))) for pair in everything.contradictions]
         former: VoterHistory | None = None
         for roll, stretch in everything.stretches:
             about = [each for each in map(said, stretch.entries) if each is not None]
             if all(_is_version(each) and each.version < newest[each.study] - MOST for each in about):
                 continue
-            kept.append(frames.frame(_encoder.encode(_Kept(None if roll == former else roll, stretch))))
+            kept.append(wal.frame(_encoder.encode(_Kept(None if roll == former else roll, stretch))))
             former = roll
         write_atomically(self._path, kept)
         self._frames, self._trim_at = len(kept), len(kept) + TRIM_AFTER
@@ -178,11 +178,11 @@ def _is_version(found: Said | None) -> TypeGuard[GlobalModel]:
 
 def _parse(content: bytes) -> Iterator[tuple[_Kept, int]]:
     """Yield each frame up to the first unreadable one, and where it ends."""
-    payload, end = frames.parse(content, 0)
+    payload, end = wal.parse(content, 0)
     while payload is not None:
         try:
             kept = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return
         yield kept, end
-        payload, end = frames.parse(content, end)
+        payload, end = wal.parse(content, end)

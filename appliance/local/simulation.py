@@ -13,19 +13,19 @@ from typing import Any
 import joblib
 import msgspec
 
-from appliance.aggregation.coarse import coarse
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_tell, with_pooled
+from appliance.aggregation.count_rounding import coarse
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.state import network_in, parse_model, serialise_model
-from appliance.aggregation.strategies import strategy_for
-from appliance.aggregation.sums import ColumnSums, columns_to_tell, with_pooled
-from appliance.aggregation.validation import parse_update
-from appliance.rounds.best import BestModelTracker, EvaluatedModel
+from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import network_in, parse_model, serialise_model
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import Gain, Metrics
+from appliance.common.settings import Aggregation, Data
+from appliance.common.study import Study
+from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 from appliance.trainer import datasets
-from appliance.words.ids import digest_of
-from appliance.words.models import Gain, Metrics
-from appliance.words.settings import Aggregation, Data
-from appliance.words.studies import Study
 
 _Site = tuple[bytes, Data, Path, Path | None]
 """The arguments of a ``SimulatedSite``, which is made in the worker processes: this process needs no PyTorch."""
@@ -127,7 +127,7 @@ class Simulation:
 
 def _at(site: _Site, what: str, *arguments: object) -> Any:
     """Call a method of a ``SimulatedSite``."""
-    return getattr(importlib.import_module("appliance.local.simulated").SimulatedSite(*site), what)(*arguments)
+    return getattr(importlib.import_module("appliance.local.simulated_site").SimulatedSite(*site), what)(*arguments)
 
 
 def _metrics(counts: Counts) -> Metrics:

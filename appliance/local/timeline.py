@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from appliance.node.elections import Election
-from appliance.words.ids import NodeName, Term
+from appliance.common.ids import NodeName, Term
+from appliance.node.monitoring.history import Election
 
 LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
 

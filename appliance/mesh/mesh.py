@@ -5,21 +5,19 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Self
 
-from appliance.mesh.body import Spool
-from appliance.mesh.dialling import TlsDialler
-from appliance.mesh.label import label_of
-from appliance.mesh.lanes import StreamManager
-from appliance.mesh.link import PeerClient
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.queue import OutboundMessage
-from appliance.mesh.server import OnMessage, Server, Wants
-from appliance.words.clock import Clock, system_clock
-from appliance.words.errors import RemoteError
-from appliance.words.ids import NodeName
-from appliance.words.messages import MeshMessage, Revocations
-from appliance.words.parts import encode_parts
-from appliance.words.protocol import fitted, is_known
-from appliance.words.settings import Member
+from appliance.common.buffers import encode_parts
+from appliance.common.clock import Clock, system_clock
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Member
+from appliance.mesh.client import OutboundMessage, PeerClient
+from appliance.mesh.dialer import TlsDialler
+from appliance.mesh.headers import label_of
+from appliance.mesh.server import OnMessage, Server, Spool, Wants
+from appliance.mesh.stream_manager import StreamManager
+from appliance.pki.identity import NodeIdentity
+from appliance.protocol.messages import MeshMessage, Revocations
+from appliance.protocol.versioning import fitted, is_known
 
 _log = logging.getLogger(__name__)
 _DRAIN_S = 1.0

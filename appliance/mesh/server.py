@@ -8,24 +8,71 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable, Collection
+from typing import Protocol
 
 from aiohttp import web
 
-from appliance.mesh.body import Body, Spool
-from appliance.mesh.complaints import STRANGERS, THIS_NODE, PeerFaultLog
-from appliance.mesh.connection import Connection
-from appliance.mesh.door import TlsAcceptor
-from appliance.mesh.held import BufferedConnection
-from appliance.mesh.label import LONG_TYPES, SHORT_MESSAGE_BYTES, MessageHeaders, label_of, read_label
-from appliance.mesh.lanes import StreamManager
-from appliance.mesh.link import MESSAGES_PATH, time_allowed_s
-from appliance.mesh.pki.identity import LANE
-from appliance.mesh.rates import REFUSED_S, PeerQuota, limits_of
-from appliance.mesh.room import EvictingSet
-from appliance.words.clock import Clock
-from appliance.words.errors import OperatorError, RemoteError, StateError
-from appliance.words.ids import Monotonic, NodeName
-from appliance.words.messages import MeshMessage, decode_mesh
+from appliance.common.clock import Clock
+from appliance.common.errors import OperatorError, RemoteError, StateError
+from appliance.common.ids import Monotonic, NodeName
+from appliance.mesh.client import MESSAGES_PATH, time_allowed_s
+from appliance.mesh.fault_log import STRANGERS, THIS_NODE, PeerFaultLog
+from appliance.mesh.headers import LONG_TYPES, SHORT_MESSAGE_BYTES, MessageHeaders, label_of, read_label
+from appliance.mesh.limits import REFUSED_S, EvictingSet, PeerQuota, limits_of
+from appliance.mesh.listener import Connection, TlsAcceptor
+from appliance.mesh.relay import BufferedConnection
+from appliance.mesh.stream_manager import StreamManager
+from appliance.pki.identity import LANE
+from appliance.protocol.messages import MeshMessage, decode_mesh
+
+# Where a message's bytes are kept while they arrive: in memory, or in a file if the message is long.
+#
+# A message may be as large as a model, and each peer may be sending one: together they would take more memory than the
+# node has. The system keeps a file's bytes in memory as long as there is room, and no longer.
+
+
+LONG_BYTES = 16 * 1024 * 1024
+"""From this length on, a message goes into a file."""
+
+
+class BodyFile(Protocol):
+    """A private file that is deleted when nobody holds it any more."""
+
+    def write(self, part: bytes) -> None:
+        """Append. Blocks; raises StateError."""
+
+    def content(self) -> memoryview:
+        """Return all that was written, mapped into memory. Raises StateError."""
+
+
+Spool = Callable[[], BodyFile]
+"""Makes a file. Blocks; raises StateError."""
+
+
+class Body:
+    """The bytes of one message, whose length is known from the beginning."""
+
+    def __init__(self, length: int, spool: Spool | None) -> None:
+        """``spool``: None to keep messages of any length in memory."""
+        self._spool = spool if length >= LONG_BYTES else None
+        self._file: BodyFile | None = None
+        self._memory = memoryview(bytearray(length if self._spool is None else 0))
+        self._filled = 0
+
+    async def write(self, part: bytes) -> None:
+        """Append the next bytes. Raises StateError."""
+        if self._spool is None:
+            self._memory[self._filled : self._filled + len(part)] = part
+            self._filled += len(part)
+            return
+        if self._file is None:
+            self._file = await asyncio.to_thread(self._spool)
+        await asyncio.to_thread(self._file.write, part)
+
+    def content(self) -> memoryview:
+        """Return the message, all of which was written. Raises StateError."""
+        return self._memory if self._file is None else self._file.content()
+
 
 _log = logging.getLogger(__name__)
 _CONNECTIONS_PER_MEMBER = 4

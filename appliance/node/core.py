@@ -6,32 +6,32 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from appliance import __version__
-from appliance.exchange.gathering import gathering_for, givings
-from appliance.exchange.sum.rosters import LocalView, problems_with
+from appliance.common.absence import listed
+from appliance.common.errors import OperatorError, RemoteError, StateError
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
+from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.settings import Consensus, Models
+from appliance.common.study import Study
+from appliance.exchange.factory import gathering_for, givings
+from appliance.exchange.secagg.cohort_validation import LocalView, problems_with
+from appliance.protocol.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
+from appliance.protocol.requests import CommittedChange, ProtocolUpgrade
+from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import membership_of
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action, FetchModel, LogMessage, ObtainModel, RemoveModels, SendToLeader
-from appliance.rounds.agenda import RoundPlan
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.best import EvaluatedModel
-from appliance.rounds.collected import AggregatorPhase, RollbackTarget
-from appliance.rounds.giving import FinishedUpdate
+from appliance.rounds.aggregator_state import AggregatorPhase, RollbackTarget
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.exchange import FinishedUpdate
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant import Participant
+from appliance.rounds.participant_state import TrainerStatus
+from appliance.rounds.plan import RoundPlan
+from appliance.rounds.scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, told
 from appliance.rounds.studies import Studies, StudyState
-from appliance.rounds.training import TrainerStatus
-from appliance.rounds.transfer import TransferTimeEstimate
-from appliance.rounds.turns import AutoApprover, ModelPrefetcher, StudyScheduler, told
-from appliance.words.errors import OperatorError, RemoteError, StateError
-from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
-from appliance.words.locked_sums import Cohort
-from appliance.words.messages import LeaderKeyAnnouncement, LeaderStatement, ModelStoredAck, RoundAnnouncement
-from appliance.words.models import GlobalModel, MaskedSum
-from appliance.words.requests import CommittedChange, ProtocolUpgrade
-from appliance.words.settings import Consensus, Models
-from appliance.words.sites import listed
-from appliance.words.studies import Study
+from appliance.rounds.timing import TransferTimeEstimate
 
 _NO_LINEAGE = Lineage()
 

@@ -5,13 +5,13 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.trust import TrustStore
-from appliance.node.errands import Executor
-from appliance.words.errors import OperatorError, StateError
-from appliance.words.ids import Monotonic
-from appliance.words.messages import Revocations
-from appliance.words.settings import Identity
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Identity
+from appliance.node.executor import Executor
+from appliance.pki.identity import NodeIdentity
+from appliance.pki.trust_store import TrustStore
+from appliance.protocol.messages import Revocations
 
 LOOK_EVERY_S = 2.0
 SAY_EVERY_S = 60.0

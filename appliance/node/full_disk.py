@@ -11,9 +11,9 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from appliance.common.errors import DiskFullError, StateError
 from appliance.storage.files import write_fully
 from appliance.systemd.notify import Notifier
-from appliance.words.errors import DiskFullError, StateError
 
 PROBE_EVERY_S = 5.0
 PROBE_BYTES = 8 * 2**20

@@ -8,26 +8,28 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
+from appliance.common.errors import DiskFullError, OperatorError, RemoteError
+from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Term
+from appliance.common.settings import Rounds
+from appliance.common.study import Study
 from appliance.config.config import Config
 from appliance.config.reload import reloaded
 from appliance.evidence.export import evidence_of
-from appliance.exchange.ports import KeyPool
-from appliance.node.conditions import condition_of
-from appliance.node.conductor import Dispatcher
+from appliance.exchange.interfaces import KeyPool
 from appliance.node.core import NodeCore
-from appliance.node.elections import Elections
-from appliance.node.members import members_view
-from appliance.node.news import ProblemLogger
-from appliance.node.overdue import StallTimer, forsakes_leader
-from appliance.node.patience import SlowWaitLogger
-from appliance.node.pulse import (
+from appliance.node.dispatcher import Dispatcher
+from appliance.node.handlers.requests import members_view
+from appliance.node.monitoring.history import Elections
+from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
+from appliance.node.monitoring.peer_reports import condition_of
+from appliance.node.monitoring.stall_detection import (
     AGGREGATOR_HANGS_AFTER_S,
     CONSENSUS_HANGS_AFTER_S,
     HangDetector,
+    StallTimer,
+    forsakes_leader,
 )
-from appliance.node.shells import Services
-from appliance.node.starting import StudyStarter
-from appliance.node.status import (
+from appliance.node.monitoring.status import (
     PeerWatch,
     lineage_view,
     round_of,
@@ -37,7 +39,9 @@ from appliance.node.status import (
     usual_waits_s,
     waits,
 )
-from appliance.operator.advice import FirstSeenTracker
+from appliance.node.services import Services
+from appliance.node.study_start import StudyStarter
+from appliance.operator.diagnostics import FirstSeenTracker
 from appliance.operator.views import (
     DiskView,
     EventView,
@@ -50,16 +54,12 @@ from appliance.operator.views import (
     StudyDetails,
     UpdateView,
 )
+from appliance.protocol.messages import NodeReport, ResignRequest, ShutdownNotice
+from appliance.protocol.requests import RemoveMember, Request
 from appliance.rounds.lineage import Lineage
-from appliance.site.assignment import IdlePolicy
-from appliance.storage.checked import Absent
+from appliance.site.work import IdlePolicy
+from appliance.storage.checksummed import Absent
 from appliance.systemd.notify import Notifier
-from appliance.words.errors import DiskFullError, OperatorError, RemoteError
-from appliance.words.ids import Digest, Monotonic, NodeName, StudyName, Term
-from appliance.words.messages import NodeReport, ResignRequest, ShutdownNotice
-from appliance.words.requests import RemoveMember, Request
-from appliance.words.settings import Rounds
-from appliance.words.studies import Study
 
 TICK_S = 0.1
 LOOK_EVERY_S = 1.0

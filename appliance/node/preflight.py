@@ -16,13 +16,13 @@ from pathlib import Path
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 
+from appliance.common.errors import ConfigurationError, StateError
 from appliance.config.config import Config
 from appliance.consensus import raftos_shim
-from appliance.mesh.pki.certificates import cluster_of
-from appliance.mesh.pki.identity import NodeIdentity, read_certificate
-from appliance.mesh.pki.trust import TrustStore
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import ConfigurationError, StateError
+from appliance.pki.certificates import cluster_of
+from appliance.pki.identity import NodeIdentity, read_certificate
+from appliance.pki.trust_store import TrustStore
+from appliance.storage.wal import ConsensusLog
 
 
 def examine(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:

@@ -7,18 +7,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
 from appliance.node.core import NodeCore
-from appliance.raft.beginning import as_beginning, begin_anew, known_log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import End
+from appliance.raft.recovery import as_beginning, begin_anew, known_log
 from appliance.rounds.studies import Studies
-from appliance.storage.files import free_name, fsync_folder
-from appliance.storage.folders import exchange_folders, give_like
-from appliance.storage.lock import lock_folder
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import OperatorError, StateError
-from appliance.words.ids import Monotonic, Term
+from appliance.storage.files import exchange_folders, free_name, fsync_folder, give_like, lock_folder
+from appliance.storage.wal import ConsensusLog
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from appliance.rounds.training import OutsideTrainingHours
-from appliance.words.hours import DAY, Hours, in_words
-from appliance.words.ids import Monotonic
+from appliance.common.ids import Monotonic
+from appliance.common.training_hours import DAY, Hours, in_words
+from appliance.rounds.participant_state import OutsideTrainingHours
 
 LocalTime = Callable[[], datetime]
 """Returns now as clocks on the wall show it here: without a time zone, in the machine's local time."""

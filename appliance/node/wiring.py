@@ -6,54 +6,116 @@ import functools
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from appliance import __version__
+from appliance.common.clock import Clock
+from appliance.common.ids import NodeName, Term
+from appliance.common.log_throttle import Throttle
+from appliance.common.settings import Member
 from appliance.config.config import Config
 from appliance.consensus.driver import ConsensusDriver
+from appliance.consensus.interfaces import Transport
 from appliance.consensus.raftos_engine import RaftosEngine
-from appliance.consensus.transport import Transport
 from appliance.evidence.store import EvidenceStore
-from appliance.exchange.aggregator import AggregatorJobs
-from appliance.exchange.participant import ParticipantJobs, finished
-from appliance.exchange.sealed.encoder import UpdateEncoder
-from appliance.exchange.sealed.tokens.wallet import Wallet
-from appliance.exchange.sum.keeping import ShareStore
-from appliance.exchange.sum.work import SecAggJobs
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.signatures import ConsensusSigner
-from appliance.mesh.pki.statements import StatementVerifier
-from appliance.node.callbacks import DispatcherProxy
-from appliance.node.child import kept_running
-from appliance.node.conductor import Dispatcher
+from appliance.exchange.aggregator_jobs import AggregatorJobs
+from appliance.exchange.participant_jobs import ParticipantJobs, finished
+from appliance.exchange.sealed.blind_tokens import Wallet
+from appliance.exchange.sealed.update_encoder import UpdateEncoder
+from appliance.exchange.secagg.jobs import SecAggJobs
+from appliance.exchange.secagg.share_store import ShareStore
+from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
-from appliance.node.elections import Elections
-from appliance.node.engine import ConsensusEngine
-from appliance.node.errands import Executor
+from appliance.node.dispatcher import Dispatcher
+from appliance.node.environment import Environment, MakeWorker
+from appliance.node.executor import Executor
 from appliance.node.full_disk import run_while_space_lasts
+from appliance.node.handlers.sealed import EnvelopeSender
+from appliance.node.interfaces import ConsensusEngine, Worker
+from appliance.node.monitoring.history import Elections
 from appliance.node.node import RunningNode
-from appliance.node.outside import Environment, MakeWorker
-from appliance.node.ports import Worker
-from appliance.node.sealed.outbound import EnvelopeSender
-from appliance.node.shells import Services
-from appliance.node.starting import StudyStarter
+from appliance.node.services import Services
+from appliance.node.study_start import StudyStarter
+from appliance.node.trainer_process import kept_running
 from appliance.node.training_hours import TrainingHours
 from appliance.operator.server import operator_api
-from appliance.rounds.giving import FinishedUpdate
-from appliance.storage.checked import Absent
-from appliance.storage.files import open_folder
-from appliance.storage.judgements import EvaluationStore
-from appliance.storage.lock import lock_folder
+from appliance.pki.consensus_signer import ConsensusSigner
+from appliance.pki.identity import NodeIdentity
+from appliance.pki.leader_statements import StatementVerifier
+from appliance.protocol.messages import MeshMessage
+from appliance.raft.fault_detection import Equivocation
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.messages import Entry
+from appliance.raft.proposal import Objection, Proposal
+from appliance.raft.ready import CertifiedEntries, Role
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.storage.checksummed import Absent
+from appliance.storage.evaluations import EvaluationStore
+from appliance.storage.files import lock_folder, open_folder
 from appliance.storage.models import ModelStore, ResidualStore, UpdateStore
-from appliance.storage.seeds import seed
-from appliance.storage.spool import SpoolFile
+from appliance.storage.secret_files import seed
+from appliance.storage.temp_files import SpoolFile
 from appliance.systemd.journal import JournalHandler
 from appliance.systemd.notify import Notifier
-from appliance.words.clock import Clock
-from appliance.words.throttle import Throttle
+
+# Passes calls on to a conductor that is made later than its callers.
+
+
+class DispatcherProxy:
+    """What mesh and consensus call: they are made before the conductor, which needs both."""
+
+    def __init__(self) -> None:
+        self.target: Dispatcher | None = None
+
+    def on_message(self, peer: NodeName, message: MeshMessage) -> None:
+        """Pass a message on; one that comes before the node is ready is lost, and will be sent again."""
+        if self.target is not None:
+            self.target.on_message(peer, message)
+
+    def wants(self, peer: NodeName, label: MessageHeaders) -> str | None:
+        """Pass on the mesh's question about a message that begins."""
+        return "this node is not ready" if self.target is None else self.target.wants(peer, label)
+
+    # Consensus calls nobody before its own task runs, and the conductor is there by then.
+
+    def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
+        self._conductor.on_role(role, term, leader)
+
+    def on_committed(self, entries: tuple[Entry, ...]) -> None:
+        self._conductor.on_committed(entries)
+
+    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
+        self._conductor.on_shown(stretch, roll)
+
+    def on_contradiction(self, found: Equivocation) -> None:
+        self._conductor.on_contradiction(found)
+
+    def on_members(self, members: Mapping[NodeName, Member]) -> None:
+        self._conductor.on_members(members)
+
+    def accepts(self, data: bytes) -> bool:
+        return self._conductor.signing.accepts(data)
+
+    def validate(self, proposal: Proposal) -> Objection | None:
+        return self._conductor.signing.validate(proposal)
+
+    def snapshot(self) -> bytes:
+        return self._conductor.snapshot()
+
+    def restore(self, state: bytes) -> None:
+        self._conductor.restore(state)
+
+    def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
+        self._conductor.fetch_snapshot(nodes)
+
+    @property
+    def _conductor(self) -> Dispatcher:
+        assert self.target is not None  # noqa: S101 - see above
+        return self.target
+
 
 COMPLAINTS_EVERY_S = 60.0
 CLOSE_WITHIN_S = 2.0

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.ids import StudyName, Version, digest_of
+from appliance.common.study import Study
 from appliance.http.unix import UnixConnection
-from appliance.operator.permission import NAME, advice
+from appliance.operator.auth import NAME, advice
 from appliance.operator.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
-from appliance.words.errors import NodeGoneError, OperatorError
-from appliance.words.ids import StudyName, Version, digest_of
-from appliance.words.requests import Request
-from appliance.words.studies import Study
+from appliance.protocol.requests import Request
 
 TIMEOUT_S = 5.0
 LONG_S = 600.0

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from appliance.operator.subject import BackendSlot
+from appliance.operator.backend import BackendSlot
 from appliance.operator.views import Status
 
 PAGE = Path(__file__).parent / "page"

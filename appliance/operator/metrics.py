@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from appliance.operator.machines import clocks
-from appliance.operator.operated import NodeBackend
+from appliance.operator.backend import NodeBackend
+from appliance.operator.cluster_health import votes
+from appliance.operator.host_diagnostics import clocks
 from appliance.operator.views import StudyStanding
-from appliance.operator.votes import votes
 
 
 class _NodeCollector(Collector):

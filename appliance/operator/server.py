@@ -13,12 +13,12 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from appliance.http.listening import served, tcp_listener, unix_listener
-from appliance.operator.acting import acting
-from appliance.operator.permission import NAME
-from appliance.operator.reading import monitoring, reading
-from appliance.operator.subject import BackendSlot
-from appliance.words.settings import Operator
+from appliance.common.settings import Operator
+from appliance.http.server import served, tcp_listener, unix_listener
+from appliance.operator.admin_routes import acting
+from appliance.operator.auth import NAME
+from appliance.operator.backend import BackendSlot
+from appliance.operator.read_routes import monitoring, reading
 
 LOOPBACK = "127.0.0.1"
 

@@ -5,12 +5,12 @@ from typing import Literal
 
 from msgspec import Struct
 
-from appliance.words.ids import Digest, NodeName, Round, StudyName, Term, Version
-from appliance.words.measures import Better
-from appliance.words.models import Gain, MetricName, Metrics, WallTime
-from appliance.words.protocol import PROTOCOL
-from appliance.words.settings import Member
-from appliance.words.studies import Study
+from appliance.common.ids import Digest, NodeName, Round, StudyName, Term, Version
+from appliance.common.metrics import Better
+from appliance.common.model_metadata import Gain, MetricName, Metrics, WallTime
+from appliance.common.settings import Member
+from appliance.common.study import Study
+from appliance.protocol.versioning import PROTOCOL
 
 
 class ModelView(Struct, frozen=True):

@@ -12,10 +12,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, field
 
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.quorum import liars_borne, quorum
 from appliance.raft.messages import ENTRY_LIMIT, Entry, Hash, Record
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import NodeName
-from appliance.words.quorum import liars_borne, quorum
 
 Place = Annotated[str, Meta(max_length=300)]
 """Where a node is reached, in words that only the shells read."""

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from appliance.common.ids import NodeName, Term
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, Index
-from appliance.words.ids import NodeName, Term
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,21 +2,18 @@
 
 import random
 
-from appliance.raft.ballot import Ballot
-from appliance.raft.candidacy import Campaign, PreVoteGrant
-from appliance.raft.durable import HardState
-from appliance.raft.evidence import CertifiedState
-from appliance.raft.leadership import LeaderState
-from appliance.raft.lease import Lease
+from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.settings import Consensus
+from appliance.raft.certified_state import CertifiedState
+from appliance.raft.election import Ballot, Campaign, ElectionOutcome, PreVoteGrant
+from appliance.raft.hard_state import HardState
+from appliance.raft.leader import LeaderState
 from appliance.raft.log import Log
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, TimeoutNow
-from appliance.raft.proof import SigningKeys, content_of
 from appliance.raft.proposal import Validate
+from appliance.raft.quorum_certificates import SigningKeys, content_of
 from appliance.raft.ready import Outbox, Role, RoleChange
-from appliance.raft.tally import ElectionOutcome
-from appliance.raft.timeout import ElectionTimeout
-from appliance.words.ids import Monotonic, NodeName, Term
-from appliance.words.settings import Consensus
+from appliance.raft.timers import ElectionTimeout, Lease
 
 
 class Roles:

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
-from appliance.words.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
-from appliance.words.models import GlobalModel, MaskedSum, RoundKind, WallTime
-from appliance.words.requests import Change
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
+from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
+from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
+from appliance.protocol.requests import Change
 
 
 @dataclass(frozen=True, slots=True)

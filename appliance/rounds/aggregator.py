@@ -6,20 +6,19 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term
+from appliance.common.model_metadata import GlobalModel
+from appliance.protocol.messages import ModelStoredAck
+from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds import actions as do
-from appliance.rounds.agenda import RoundPlan
-from appliance.rounds.announcing import Announcer
-from appliance.rounds.best import EvaluatedModel
-from appliance.rounds.collected import AggregationResult, AggregatorPhase, InTheOpen, RollbackTarget, RoundState
-from appliance.rounds.electorate import STUCK_S, RoundMembers
-from appliance.rounds.gathering import CollectionOutcome, CollectorEvent, CollectorFactory, LeaderContext
-from appliance.rounds.pace import RoundPacer
-from appliance.rounds.search import ModelFetcher
-from appliance.rounds.transfer import TransferTimeEstimate
-from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, Round, Term
-from appliance.words.locked_sums import Cohort
-from appliance.words.messages import ModelStoredAck
-from appliance.words.models import GlobalModel
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, InTheOpen, RollbackTarget, RoundState
+from appliance.rounds.announcer import Announcer
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.exchange import CollectionOutcome, CollectorEvent, CollectorFactory, LeaderContext
+from appliance.rounds.members import STUCK_S, RoundMembers
+from appliance.rounds.model_fetch import ModelFetcher
+from appliance.rounds.plan import RoundPlan
+from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
 
 ASKED_FOR = "an operator asked for it"
 """Why the cluster goes back to an earlier model, if not because a later one was worse."""

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
-from appliance.rounds.best import BestModelTracker, EvaluatedModel
-from appliance.words.ids import Digest, Version
-from appliance.words.measures import ACCURACY, MetricSpec
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.settings import Models
+from appliance.common.ids import Digest, Version
+from appliance.common.metrics import ACCURACY, MetricSpec
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import Models
+from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 
 KEPT = 10_000
 """Newest models that are remembered: a week of one a minute. So memory and snapshots stay bounded for years."""

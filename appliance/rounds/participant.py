@@ -3,6 +3,18 @@
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
+from appliance.common.absence import Absence
+from appliance.common.ids import Digest, Monotonic, Round, StudyName, short
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import ExchangeName
+from appliance.common.study import Study
+from appliance.protocol.messages import (
+    LeaderKeyAnnouncement,
+    ModelProposal,
+    ModelStoredAck,
+    Participation,
+    RoundAnnouncement,
+)
 from appliance.rounds.actions import (
     DiscardUpdate,
     FetchModel,
@@ -12,23 +24,9 @@ from appliance.rounds.actions import (
     StoreProposed,
     WaitReason,
 )
-from appliance.rounds.giving import ANSWER_S, FinishedUpdate, OpenRound, SubmitterEvent, UpdateSubmitter
-from appliance.rounds.retry import Backoff
-from appliance.rounds.step import ParticipantPhase
-from appliance.rounds.training import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours
-from appliance.rounds.transfer import TransferTimeEstimate
-from appliance.words.ids import Digest, Monotonic, Round, StudyName, short
-from appliance.words.messages import (
-    LeaderKeyAnnouncement,
-    ModelProposal,
-    ModelStoredAck,
-    Participation,
-    RoundAnnouncement,
-)
-from appliance.words.models import GlobalModel
-from appliance.words.settings import ExchangeName
-from appliance.words.sites import Absence
-from appliance.words.studies import Study
+from appliance.rounds.exchange import ANSWER_S, FinishedUpdate, OpenRound, SubmitterEvent, UpdateSubmitter
+from appliance.rounds.participant_state import FAILURE_RETRY_S, ActiveTraining, OutsideTrainingHours, ParticipantPhase
+from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 _GIVING = {
     ParticipantPhase.TOKENLESS,

@@ -8,13 +8,13 @@ from typing import Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from appliance.rounds.agenda import RoundPlan
-from appliance.rounds.authorized import AuthorizedRequests
-from appliance.rounds.lineage import KEPT, Lineage
-from appliance.words.entries import read_entry, read_whole
-from appliance.words.ids import Digest, NodeName, RequestId, Round, StudyName
-from appliance.words.models import GlobalModel, MaskedSum, RoundKind, WallTime
-from appliance.words.requests import (
+from appliance.common.absence import REASONS, REFUSED
+from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
+from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
+from appliance.common.settings import Models
+from appliance.common.study import FirstModel, Study, problem_of
+from appliance.protocol.log_entries import read_entry, read_whole
+from appliance.protocol.requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
@@ -29,9 +29,9 @@ from appliance.words.requests import (
     StartStudy,
     read_demand,
 )
-from appliance.words.settings import Models
-from appliance.words.sites import REASONS, REFUSED
-from appliance.words.studies import FirstModel, Study, problem_of
+from appliance.rounds.authorized_requests import AuthorizedRequests
+from appliance.rounds.lineage import KEPT, Lineage
+from appliance.rounds.plan import RoundPlan
 
 State = Literal["open", "paused", "finished"]
 """``open``: it trains, or waits for its turn."""

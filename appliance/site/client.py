@@ -21,9 +21,9 @@ from typing import Any, Literal, Protocol, Self
 
 import safetensors.numpy
 
+from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.http.unix import UnixConnection
-from appliance.site.exact import float32_of
-from appliance.words.errors import NodeGoneError, OperatorError
+from appliance.site.dtypes import float32_of
 
 SOCKET = Path("site") / "site.sock"
 """In a node's state folder. It has a folder of its own, whose group may train for this node, and nothing else."""

@@ -11,24 +11,23 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
 
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.state import network_in
-from appliance.aggregation.sums import ColumnSums
-from appliance.aggregation.tensors import layout_of
-from appliance.aggregation.validation import parse_update
-from appliance.http.listening import served, unix_listener
-from appliance.site.assignment import Assignment, Quality, WorkOrder, WorkResult
+from appliance.aggregation.serialization import layout_of, network_in
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.clock import Clock
+from appliance.common.errors import ApplianceError, RemoteError, StateError
+from appliance.common.ids import Digest, StudyName
+from appliance.common.model_metadata import Classes, Gain, MetricNames, ModelLayout, SampleCount
+from appliance.common.settings import NonNegative
+from appliance.http.server import served, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
-from appliance.site.desk import WorkQueue
-from appliance.storage.arriving import IncomingFile
+from appliance.site.work import Assignment, Quality, WorkOrder, WorkResult
+from appliance.site.work_queue import WorkQueue
+from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.files import open_folder
-from appliance.storage.judgements import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
-from appliance.words.clock import Clock
-from appliance.words.errors import ApplianceError, RemoteError, StateError
-from appliance.words.ids import Digest, StudyName
-from appliance.words.models import Classes, Gain, MetricNames, ModelLayout, SampleCount
-from appliance.words.settings import NonNegative
+from appliance.storage.temp_files import IncomingFile
 
 WAIT_S = 10.0
 """The node holds a request for work this long. Then the trainer asks again."""

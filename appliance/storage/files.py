@@ -1,15 +1,17 @@
 """Files that survive power loss: temp file, fsync, atomic replace, fsync of the folder (invariant 9)."""
 
 import contextlib
+import ctypes
 import errno
+import fcntl
 import itertools
 import os
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from appliance.words.errors import DiskFullError, StateError
-from appliance.words.parts import Content
+from appliance.common.buffers import Content
+from appliance.common.errors import DiskFullError, StateError
 
 
 def write_atomically(
@@ -152,3 +154,64 @@ def state_error(verb: str, path: Path, error: OSError) -> StateError:
     advice = _ADVICE.get(error.errno or 0, f"the system says: {error.strerror or error}")
     kind = DiskFullError if DiskFullError.is_cause_of(error) else StateError
     return kind(f"can't {verb} {path}: {advice}")
+
+
+# Replaces a whole folder at once.
+
+
+_HERE = -100
+"""AT_FDCWD: relative paths begin at the current folder (Linux, fcntl.h)."""
+_EXCHANGE = 2
+"""RENAME_EXCHANGE (Linux, renameat2(2))."""
+
+
+def exchange_folders(folder: Path, other: Path) -> None:
+    """Exchange the names of two folders in the same parent folder: after a crash, both have changed or neither.
+
+    This is durable after ``fsync_folder`` on the parent folder. Raises StateError if nothing has changed.
+    """
+    system = ctypes.CDLL(None, use_errno=True)
+    if system.renameat2(_HERE, os.fsencode(folder), _HERE, os.fsencode(other), _EXCHANGE):
+        code = ctypes.get_errno()
+        if code in (errno.EINVAL, errno.ENOSYS):
+            raise StateError(
+                f"can't replace {folder} as a whole: its file system does not do that, as NFS does not; copy "
+                f"{folder.parent} to a local disk, and do this again there"
+            )
+        raise state_error("replace", folder, OSError(code, os.strerror(code)))
+
+
+def give_like(folder: Path, model: Path) -> None:
+    """If root made a folder, give it and its files to the owner of another folder, ``model``. Raises StateError."""
+    owner = model.stat()
+    if os.geteuid() != 0:
+        return
+    try:
+        for path in (folder, *folder.iterdir()):
+            os.chown(path, owner.st_uid, owner.st_gid)
+    except OSError as error:
+        raise state_error("give away", folder, error) from error
+
+
+# Locks a state folder for one process: two that write the same files would break all guarantees.
+
+
+def lock_folder(folder: Path) -> int:
+    """Lock the folder, which is made if it is missing, until the returned handle is closed. Raises StateError."""
+    path = folder / "lock"
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise state_error("open", path, error) from error
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(handle)
+        raise StateError(
+            f"{folder} is used by another process; stop it, or give this node a folder of its own"
+        ) from None
+    except OSError as error:
+        os.close(handle)
+        raise state_error("lock", path, error) from error
+    return handle

@@ -9,8 +9,12 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.storage.arriving import IncomingFile
-from appliance.storage.checked import CHECK_DISK, Absent, read_checked, read_or, write_checked
+from appliance.common.buffers import NOTHING, encode_parts
+from appliance.common.errors import ApplianceError
+from appliance.common.ids import Digest, Identifier, Round, StudyName, digest_of
+from appliance.common.model_metadata import Epsilon, SampleCount
+from appliance.protocol.messages import UpdateId
+from appliance.storage.checksummed import CHECK_DISK, Absent, read_checked, read_or, write_checked
 from appliance.storage.files import (
     fsync_folder,
     open_folder,
@@ -19,11 +23,7 @@ from appliance.storage.files import (
     replace_durably,
     write_atomically,
 )
-from appliance.words.errors import ApplianceError
-from appliance.words.ids import Digest, Identifier, Round, StudyName, digest_of
-from appliance.words.messages import UpdateId
-from appliance.words.models import Epsilon, SampleCount
-from appliance.words.parts import NOTHING, encode_parts
+from appliance.storage.temp_files import IncomingFile
 
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
@@ -195,7 +195,7 @@ class UpdateStore:
 
 
 class Residual(Struct, frozen=True, forbid_unknown_fields=True):
-    """What the encoding of this update and all earlier ones has lost (``appliance.aggregation.encoding``).
+    """What the encoding of this update and all earlier ones has lost (``appliance.aggregation.compression``).
 
     Attributes:
         update_id, study: the update's.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 
-from appliance.words.text import shown
+from appliance.common.text_sanitizing import shown
 
 SOCKET = Path("/run/systemd/journal/socket")
 MESSAGE_LIMIT = 16_384

@@ -4,7 +4,7 @@ import os
 
 from sdnotify import SystemdNotifier
 
-from appliance.words.text import shown
+from appliance.common.text_sanitizing import shown
 
 LONGEST = 1000
 """The most letters of a status: up to 4,000 bytes in UTF-8. Systemd ignores messages of more than 4,096 bytes."""

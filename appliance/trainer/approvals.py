@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
+from appliance.common.errors import OperatorError
+from appliance.common.study import Study
 from appliance.storage.files import fsync_folder, remove_durably, write_atomically
-from appliance.words.errors import OperatorError
-from appliance.words.studies import Study
 
 FOLDER = "approved"
 

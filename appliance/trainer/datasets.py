@@ -10,12 +10,11 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data
 from appliance.storage.files import remove_durably, state_error
-from appliance.trainer import examples
-from appliance.trainer.examples import Examples, Shard
-from appliance.trainer.shards import partition
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Data
+from appliance.trainer import shards as examples
+from appliance.trainer.shards import Examples, Shard, partition
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"
 _MNIST_FILES = (

@@ -2,8 +2,8 @@
 
 import torch
 
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Machine
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Machine
 
 
 def device_of(settings: Machine) -> torch.device:

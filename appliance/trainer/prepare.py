@@ -14,11 +14,11 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data
 from appliance.storage.files import write_atomically
 from appliance.trainer.datasets import cut_shard
-from appliance.trainer.examples import Examples, encode
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Data
+from appliance.trainer.shards import Examples, encode
 
 
 def main() -> int:

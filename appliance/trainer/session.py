@@ -6,22 +6,21 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import assert_never
 
-from appliance.aggregation.tensors import serialise
-from appliance.site.assignment import WorkOrder
+from appliance.aggregation.serialization import serialise
+from appliance.common.clock import Clock
+from appliance.common.errors import OperatorError, PrivacyError, RemoteError, StateError
+from appliance.common.ids import DataName
+from appliance.common.settings import Data, Machine
+from appliance.common.study import Study
 from appliance.site.client import Ending
-from appliance.storage.checked import Absent
-from appliance.trainer import tasks
-from appliance.trainer.checkpoint import TrainingState
-from appliance.trainer.checkpoints import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
+from appliance.site.work import WorkOrder
+from appliance.storage.checksummed import Absent
+from appliance.trainer import task_loader
+from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId, TrainingState
 from appliance.trainer.datasets import described
-from appliance.trainer.own.model import LocalModel
-from appliance.trainer.privacy.opening import open_account
+from appliance.trainer.personalization.local_model import LocalModel
+from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
-from appliance.words.clock import Clock
-from appliance.words.errors import OperatorError, PrivacyError, RemoteError, StateError
-from appliance.words.ids import DataName
-from appliance.words.settings import Data, Machine
-from appliance.words.studies import Study
 
 TELL_EVERY_S = 0.25
 """How often the node is asked whether the training is still needed."""
@@ -58,7 +57,7 @@ def trainer_for(
             f"the study {study.name} has no privacy budget, and this site wants one for the data {name} "
             f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
         )
-    task = tasks.load(study.task, known[name], folder / "data", code)
+    task = task_loader.load(study.task, known[name], folder / "data", code)
     log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, described(known[name]))
     account = open_account(folder / "privacy", name, limit, study, task)
     return Trainer(study.training, task, machine, tells_part=study.privacy.exchange == "sum", account=account)

@@ -15,17 +15,16 @@ import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from appliance.rounds.retry import Backoff
+from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Monotonic
+from appliance.common.study import Study
+from appliance.rounds.timing import Backoff
 from appliance.site.client import Site
 from appliance.systemd.notify import Notifier
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.process import serve
 from appliance.trainer.session import Session
-from appliance.trainer.shared_status import SharedStatus
-from appliance.words.clock import system_clock
-from appliance.words.errors import OperatorError
-from appliance.words.ids import Monotonic
-from appliance.words.studies import Study
+from appliance.trainer.task_process import SharedStatus, serve
 
 HANGS_AFTER_S = 300.0
 """Longer than any step of a training takes: a mini-batch, reading the base, judging, handing in."""

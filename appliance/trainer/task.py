@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional
 
-from appliance.trainer.rows import Rows, Samples, Stored
-from appliance.words.models import ModelLayout
-from appliance.words.settings import Training
+from appliance.common.model_metadata import ModelLayout
+from appliance.common.settings import Training
+from appliance.trainer.samples import Rows, Samples, Stored
 
 if TYPE_CHECKING:  # loads PyTorch's compiler: a second and 75 MB
     from torch.optim import Optimizer

@@ -11,27 +11,26 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.aggregation.coarse import part_of
+from appliance.aggregation.column_statistics import POOLED, ColumnSums, columns_of, columns_to_tell, with_pooled
+from appliance.aggregation.count_rounding import part_of
 from appliance.aggregation.counts import MOST_CASES, Counts
-from appliance.aggregation.state import parse_model
-from appliance.aggregation.sums import POOLED, ColumnSums, columns_of, columns_to_tell, with_pooled
-from appliance.aggregation.tensors import serialise, size_of
-from appliance.aggregation.validation import is_finite
+from appliance.aggregation.serialization import parse_model, serialise, size_of
+from appliance.aggregation.update_validation import is_finite
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest, digest_of
+from appliance.common.model_metadata import Metrics, SampleCount
+from appliance.common.settings import Machine, Training
 from appliance.trainer.checkpoint import SaveState, TrainingState, origin, samples_digest
 from appliance.trainer.device import device_of
-from appliance.trainer.fitting import TrainingLoop, denormals_flushed, seed_all, seed_of
-from appliance.trainer.judging import LEAST_CASES, Evaluator, Heard
-from appliance.trainer.network import Network
+from appliance.trainer.evaluation import LEAST_CASES, Evaluator, Heard
+from appliance.trainer.privacy.account_setup import require_apart
 from appliance.trainer.privacy.accounting import COLUMNS
-from appliance.trainer.privacy.fitting import DpSgdLoop
+from appliance.trainer.privacy.dp_sgd import DpSgdLoop
 from appliance.trainer.privacy.ledger import Account
-from appliance.trainer.privacy.opening import require_apart
-from appliance.trainer.privacy.telling import PerSampleEvaluator, described, tells_quality, with_noise
+from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator, described, tells_quality, with_noise
+from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task, fingerprint
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import Digest, digest_of
-from appliance.words.models import Metrics, SampleCount
-from appliance.words.settings import Machine, Training
+from appliance.trainer.training_loop import TrainingLoop, denormals_flushed, seed_all, seed_of
 
 Progress = Callable[[int, float], None]
 """Is called after each mini-batch, in training's thread, with the epoch, from 0, and the share of it that is done."""
@@ -84,7 +83,7 @@ class Trainer:
 
         Args:
             least_cases: with fewer held-out rows, other sites get no counts.
-            tells_part: other sites only get counts and sums of a part of the rows (``appliance.aggregation.coarse``).
+            tells_part: other sites only get counts and sums of a part of the rows (``appliance.aggregation.count_rounding``).
             account: a privacy budget's, which is charged for everything that other sites get.
         """
         torch.set_num_threads(machine.threads)

@@ -3,13 +3,13 @@
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 
+from appliance.common.ids import Digest, NodeName, Term
+from appliance.common.model_metadata import Metrics, SampleTotal
+from appliance.protocol.requests import SignedRequest
+from appliance.protocol.secagg_messages import Cohort
 from appliance.raft.membership import Membership
-from appliance.rounds.giving import FinishedUpdate
+from appliance.rounds.exchange import FinishedUpdate
 from appliance.rounds.studies import Studies
-from appliance.words.ids import Digest, NodeName, Term
-from appliance.words.locked_sums import Cohort
-from appliance.words.models import Metrics, SampleTotal
-from appliance.words.requests import SignedRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,11 +2,11 @@
 
 from collections.abc import Collection
 
+from appliance.common.ids import NodeName
+from appliance.protocol.versioning import SIGNED_CHANGES
 from appliance.raft.membership import Membership
 from appliance.validation.context import Context
 from appliance.validation.rules import require, wait_for
-from appliance.words.ids import NodeName
-from appliance.words.protocol import SIGNED_CHANGES
 
 
 def validate_membership(new: Membership, context: Context) -> None:

@@ -10,16 +10,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.rounds.agenda import RoundPlan
+from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.quorum import blocking_set
+from appliance.protocol.requests import AuthorizeRollback
+from appliance.protocol.versioning import SIGNED_CHANGES, fitted
 from appliance.rounds.aggregator import ASKED_FOR
-from appliance.rounds.best import EvaluatedModel
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.plan import RoundPlan
 from appliance.rounds.studies import StudyState
 from appliance.validation.context import Context, Unmasked
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require, wait_for
-from appliance.words.models import GlobalModel, MaskedSum
-from appliance.words.protocol import SIGNED_CHANGES, fitted
-from appliance.words.quorum import blocking_set
-from appliance.words.requests import AuthorizeRollback
 
 DEADLINE_FRACTION = 0.9
 """A follower applies an entry later than the leader, so its timer for the same deadline is a little shorter."""

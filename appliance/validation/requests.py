@@ -1,9 +1,9 @@
 """Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
+from appliance.protocol.requests import AcceptProtocol, AddMember, Promote, ProtocolUpgrade, SignedRequest, read_demand
+from appliance.protocol.versioning import PROTOCOL, SIGNED_CHANGES, news_in
 from appliance.validation.context import Context
 from appliance.validation.rules import require, wait_for
-from appliance.words.protocol import PROTOCOL, SIGNED_CHANGES, news_in
-from appliance.words.requests import AcceptProtocol, AddMember, Promote, ProtocolUpgrade, SignedRequest, read_demand
 
 
 def validate_request(signed: SignedRequest, context: Context) -> None:

@@ -3,6 +3,10 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+from appliance.common.errors import RemoteError
+from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.protocol.log_entries import read_entry
+from appliance.protocol.requests import CommittedChange, ProtocolUpgrade, SignedRequest
 from appliance.raft.membership import encode_membership, membership_of
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Objection, Proposal
@@ -12,10 +16,6 @@ from appliance.validation.membership import validate_membership
 from appliance.validation.models import validate_masked_sum, validate_model
 from appliance.validation.requests import validate_request, validate_upgrade
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require
-from appliance.words.entries import read_entry
-from appliance.words.errors import RemoteError
-from appliance.words.models import GlobalModel, MaskedSum
-from appliance.words.requests import CommittedChange, ProtocolUpgrade, SignedRequest
 
 
 def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:

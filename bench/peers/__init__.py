@@ -8,7 +8,7 @@ thread for each participant, the mean of the five updates, judged on 10,000 held
 with its own loop; the others with ``foreign.task``, the loop of the textbooks, so that what differs is the frameworks.
 
 Each library is installed in a virtual environment of its own in ``.bench/``, made by the first run; then everything
-happens in namespaces of its own (``bench.alone``). Contenders take turns, so that whatever else the machine does hits
+happens in namespaces of its own (``bench.isolation``). Contenders take turns, so that whatever else the machine does hits
 all alike. What is measured:
 
 - a round: from one global model to the next, by the clock of whoever aggregates; the first round of each run warms up;

@@ -12,14 +12,14 @@ from typing import TypeVar
 import numpy as np
 
 import bench.peers
-from appliance.config.cluster import privacy_for
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data, Privacy
+from appliance.config.cluster_init import privacy_for
 from appliance.trainer import datasets
-from appliance.trainer.examples import Examples
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Data, Privacy
-from bench import alone
+from appliance.trainer.shards import Examples
+from bench import isolation
+from bench.peers.baseline import Floor
 from bench.peers.contender import PARTICIPANTS, Contender, Job
-from bench.peers.floor import Floor
 from bench.peers.flower import Flower
 from bench.peers.flower_legacy import FlowerLegacy
 from bench.peers.gossip import Gossip
@@ -44,14 +44,14 @@ MORE_ROUNDS = 200
 def main() -> None:
     """Measure and print."""
     arguments = _parse()
-    alone.exit_when_terminated()
+    isolation.exit_when_terminated()
     chosen = [contender for contender in CONTENDERS if not arguments.only or contender.key in arguments.only]
     try:
-        if not alone.is_inside():
+        if not isolation.is_inside():
             for contender in chosen:
                 contender.prepare()
-            sys.exit(alone.run_again("bench.peers"))
-        alone.end_with_the_outside()
+            sys.exit(isolation.run_again("bench.peers"))
+        isolation.end_with_the_outside()
         failed = _run(arguments, chosen)
     except OperatorError as error:
         sys.exit(str(error))
@@ -83,7 +83,7 @@ def _run(arguments: argparse.Namespace, chosen: Sequence[Contender]) -> bool:
 
         def attempt(take: Callable[[Contender, Job], T], contender: Contender, what: str, rounds: int) -> list[T]:
             """Take one measurement in a fresh folder. A failure is noted, and the next contender goes on."""
-            print(f"{contender.key}: {what} (load {alone.load():.1f})", file=sys.stderr, flush=True)
+            print(f"{contender.key}: {what} (load {isolation.load():.1f})", file=sys.stderr, flush=True)
             try:
                 with tempfile.TemporaryDirectory(prefix="run-", ignore_cleanup_errors=True) as place:
                     return [take(contender, Job(data, shards, Path(place), rounds))]

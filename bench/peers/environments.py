@@ -5,7 +5,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from appliance.words.errors import OperatorError
+from appliance.common.errors import OperatorError
 
 REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / ".bench"

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from appliance.words.errors import OperatorError
+from appliance.common.errors import OperatorError
 from bench.peers import foreign
 from bench.peers.contender import PARTICIPANTS, Job, Model
 from bench.peers.environments import Environment

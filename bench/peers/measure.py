@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from appliance.words.errors import OperatorError
-from bench import alone
+from appliance.common.errors import OperatorError
+from bench import isolation
 from bench.peers.contender import Contender, Job, Model, Team
 
 POLL_S = 0.2
@@ -29,7 +29,7 @@ class Samples:
 
     models: tuple[Model, ...]
     started_s: float
-    memory: alone.Usage
+    memory: isolation.Usage
     bytes_a_round: float
     load: tuple[float, float]
 
@@ -62,7 +62,7 @@ class _Counted:
     bytes_at: list[int] = field(default_factory=list)
 
     def see(self, models: Sequence[Model]) -> None:
-        self.bytes_at += [alone.loopback_bytes()] * (len(models) - len(self.bytes_at))
+        self.bytes_at += [isolation.loopback_bytes()] * (len(models) - len(self.bytes_at))
 
     def a_round(self) -> float:
         """Return the bytes of a round, without the first round, which may include traffic of the start."""
@@ -71,17 +71,17 @@ class _Counted:
 
 def measure(contender: Contender, job: Job) -> Samples:
     """Run the job's rounds. Raises OperatorError if they don't come in time."""
-    before, began, counted = alone.load(), time.monotonic(), _Counted()
+    before, began, counted = isolation.load(), time.monotonic(), _Counted()
     with contender.running(job) as team:
         _wait_for(team, 1, BEGINS_WITHIN_S, counted.see)
         started = time.monotonic() - began
-        with alone.MemoryWatch() as memory:
+        with isolation.MemoryWatch() as memory:
             for number in range(1, job.rounds + 1):
                 models = _wait_for(team, number + 1, ROUND_WITHIN_S, counted.see)
                 _say(f"{contender.key}: round {number} of {job.rounds}")
         models = wait_until_judged(team, job.rounds)
         _say(f"{contender.key}: {models[job.rounds].accuracy or 0:.2%}")
-    return Samples(tuple(models[: job.rounds + 1]), started, memory.peak, counted.a_round(), (before, alone.load()))
+    return Samples(tuple(models[: job.rounds + 1]), started, memory.peak, counted.a_round(), (before, isolation.load()))
 
 
 def kill(contender: Contender, job: Job) -> Recovery:

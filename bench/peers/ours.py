@@ -5,13 +5,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.local.ports import free_base_port
-from appliance.local.processes import LocalCluster, NodeProcess
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data, Privacy, Rounds, Training
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
 from appliance.operator.views import Status
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Data, Privacy, Rounds, Training
-from bench import alone
+from bench import isolation
 from bench.peers.contender import BATCH_SIZE, LEARNING_RATE, PARTICIPANTS, Job, Model
 
 
@@ -40,7 +39,7 @@ class Ours:
             training=Training(learning_rate=LEARNING_RATE, batch_size=BATCH_SIZE),
             privacy=self._privacy,
         )
-        with alone.nothing_left(), LocalCluster.running(create_cluster(job.folder / "cluster", plan)) as cluster:
+        with isolation.nothing_left(), LocalCluster.running(create_cluster(job.folder / "cluster", plan)) as cluster:
             yield OurTeam(cluster)
 
 

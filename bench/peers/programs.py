@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import alone
+from bench import isolation
 from bench.peers.contender import Job, Model
 from bench.peers.environments import REPOSITORY
 
@@ -87,7 +87,7 @@ class Programs:
 
     def end(self) -> None:
         """Kill all programs and their child processes."""
-        alone.kill_others()
+        isolation.kill_others()
         for program in self._running.values():
             program.wait()
 

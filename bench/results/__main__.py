@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import bench.results
-from bench import alone
+from bench import isolation
 from bench.results import pages, store
 from bench.results.parts import PARTS, Part
 
@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=PARTS, metavar="NAME", help=f"some of: {', '.join(PARTS)}")
     parser.add_argument("--write", action="store_true", help="measure nothing, and write the documents")
     arguments = parser.parse_args()
-    alone.exit_when_terminated()
+    isolation.exit_when_terminated()
     if arguments.write:
         pages.write(store.load())
         return

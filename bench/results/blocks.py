@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import get_args
 
-from appliance.words.models import Encoding
-from appliance.words.settings import SERVER_OPTIMIZERS, StrategyName
+from appliance.common.model_metadata import Encoding
+from appliance.common.settings import SERVER_OPTIMIZERS, StrategyName
 from bench.peers import flower, flower_legacy, gossip
 from bench.results.parts import SKEWED_ROUNDS
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, get_args
 
-from appliance.words.models import Encoding
+from appliance.common.model_metadata import Encoding
 
 Figures = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
@@ -139,12 +139,12 @@ def _peers(answer: Any) -> Figures:
 
 PARTS: Mapping[str, Part] = {
     "fraud": Part("python -m bench.fraud --seeds 3", dict),
-    "joining": Part("python -m bench.joining", _joining),
+    "joining": Part("python -m bench.personalization", _joining),
     "table1": Part("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Part("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
     "rounds": Part("python -m bench.rounds DATA --rounds 6 --interval 4", _rounds),
     "exchanges": Part("python -m bench.exchanges DATA --turns 4", _exchanges),
-    "sums": Part("python -m bench.sums --sites 5 40", _sums),
+    "sums": Part("python -m bench.secagg --sites 5 40", _sums),
     "scaling": Part("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Part("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large),
     "attacks": Part("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),

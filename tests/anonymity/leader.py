@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from random import Random
 
-from appliance.words.ids import NodeName
-from tests.virtual.witness import Delivered
+from appliance.common.ids import NodeName
+from tests.virtual.observer import Delivered
 
 SLOTS = 40
 """Classes of equal frequency into which it sorts times."""

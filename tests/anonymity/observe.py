@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from appliance.exchange.sealed.stem import DeliverToLeader
-from appliance.words.ids import NodeName
-from appliance.words.settings import Delivery, Rounds
+from appliance.common.ids import NodeName
+from appliance.common.settings import Delivery, Rounds
+from appliance.exchange.sealed.anonymous_routing import DeliverToLeader
 from tests.virtual.cluster import running
 from tests.virtual.loop import run_on_virtual_time
-from tests.virtual.witness import Delivered
+from tests.virtual.observer import Delivered
 
 Training = Callable[[Random, NodeName], float]
 

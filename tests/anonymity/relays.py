@@ -3,8 +3,8 @@
 import random
 from collections.abc import Collection
 
-from appliance.exchange.sealed.stem import GOES_ON, CrowdsRouter, ForwardToPeer
-from appliance.words.ids import NodeName
+from appliance.common.ids import NodeName
+from appliance.exchange.sealed.anonymous_routing import GOES_ON, CrowdsRouter, ForwardToPeer
 
 
 def theory(relays: int, spies: int) -> float:

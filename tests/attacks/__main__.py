@@ -11,8 +11,8 @@ from pathlib import Path
 
 import numpy as np
 
+from appliance.common.settings import Data
 from appliance.trainer import datasets
-from appliance.words.settings import Data
 from tests.attacks.members import Setting, infer
 from tests.attacks.traces import Traces, diagnoses, names
 

@@ -9,10 +9,10 @@ from threading import Event
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.tensors import Arrays
-from appliance.aggregation.validation import parse_update
-from appliance.exchange.sum.code import Quantizer
-from appliance.exchange.sum.masks import MaskedNumbers, Masks
+from appliance.aggregation.serialization import Arrays
+from appliance.aggregation.update_validation import parse_update
+from appliance.exchange.secagg.masking import MaskedNumbers, Masks
+from appliance.exchange.secagg.quantization import Quantizer
 from appliance.trainer.trainer import Trainer
 
 Change = dict[str, NDArray[np.float64]]

@@ -11,13 +11,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from appliance.aggregation.state import parse_model
-from appliance.aggregation.tensors import Arrays, serialise
-from appliance.trainer.ann import Ann
-from appliance.trainer.examples import Examples, Shard
-from appliance.trainer.images import AnnTask
+from appliance.aggregation.serialization import Arrays, parse_model, serialise
+from appliance.common.settings import Training
+from appliance.trainer.image_tasks import Ann, AnnTask
+from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
-from appliance.words.settings import Training
 from tests.attacks.exchange import Sum, moved, train
 from tests.attacks.guesser import Features, advantage
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from appliance.aggregation.state import parse_model
+from appliance.aggregation.serialization import parse_model
+from appliance.common.settings import Data, Privacy, Rounds, Training
+from appliance.common.study import Study
 from appliance.trainer import datasets
-from appliance.trainer.privacy.opening import open_account
+from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.trainer import Trainer
-from appliance.words.settings import Data, Privacy, Rounds, Training
-from appliance.words.studies import Study
 from tests.attacks.exchange import train
 from tests.attacks.members import Setting, infer
 from tests.attacks.traces import NAMES, Traces, diagnoses, names, notes

@@ -8,13 +8,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from appliance.aggregation.state import parse_model
-from appliance.aggregation.tensors import serialise
-from appliance.trainer.tables.columns import parse
-from appliance.trainer.tables.task import TabularTask
+from appliance.aggregation.serialization import parse_model, serialise
+from appliance.common.settings import Training
+from appliance.trainer.tabular.feature_encoder import parse
+from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
-from appliance.words.settings import Training
 from tests.attacks.exchange import Change, Sum, moved, train
 from tests.attacks.guesser import right_guesses
 

@@ -6,7 +6,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.operator.advice import FirstSeenTracker, advised
+from appliance.common.absence import REASONS, REFUSED, Absence, listed
+from appliance.common.ids import Monotonic, digest_of
+from appliance.common.model_metadata import Gain, MetricName, Metrics
+from appliance.operator.diagnostics import FirstSeenTracker, advised
 from appliance.operator.views import (
     CertificateView,
     DiskView,
@@ -22,9 +25,6 @@ from appliance.operator.views import (
     StudyStanding,
     StudyView,
 )
-from appliance.words.ids import Monotonic, digest_of
-from appliance.words.models import Gain, MetricName, Metrics
-from appliance.words.sites import REASONS, REFUSED, Absence, listed
 from tests.unit.operator.entries import entry
 
 NODES = ("node0", "node1", "node2", "node3", "node4")

@@ -12,9 +12,9 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, Route, expect
 
+from appliance.common.settings import Operator
 from appliance.operator import console as console_module
 from appliance.operator.server import operator_api
-from appliance.words.settings import Operator
 from tests.browser.conftest import Shown, shown
 from tests.browser.scenes import MODELS, SCENES, healthy, lineage, missing
 from tests.ports import free_ports

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.errors import StateError
+from appliance.common.ids import Monotonic
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import Consensus
+from appliance.common.study import FirstModel, Study
 from appliance.node.core import NodeCore
 from appliance.raft import messages as consensus_messages
 from appliance.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
-from appliance.trainer import examples
-from appliance.trainer.checkpoints import Checkpoint, CheckpointStore
-from appliance.words.errors import StateError
-from appliance.words.ids import Monotonic
-from appliance.words.models import GlobalModel
-from appliance.words.settings import Consensus
-from appliance.words.studies import FirstModel, Study
+from appliance.trainer import shards
+from appliance.trainer.checkpoint import Checkpoint, CheckpointStore
 
 _NOW = Monotonic(100.0)
 _entries_decoder = msgspec.msgpack.Decoder(list[bytes])
@@ -116,11 +116,11 @@ def shard(content: bytes, scratch: Path) -> None:
     file = scratch / "shard.safetensors"
     file.write_bytes(content)
     try:
-        read = examples.read(file)
+        read = shards.read(file)
     except (OSError, ValueError):
         return
     for each in read:
         assert each.labels.shape == (len(each),)
         assert each.images.shape == (len(each), 28, 28)
-    file.write_bytes(examples.encode(*read))
-    assert examples.encode(*examples.read(file)) == file.read_bytes()
+    file.write_bytes(shards.encode(*read))
+    assert shards.encode(*shards.read(file)) == file.read_bytes()

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.signatures import ConsensusSigner
+from appliance.common.errors import RemoteError, StateError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Consensus
+from appliance.pki.consensus_signer import ConsensusSigner
+from appliance.pki.identity import NodeIdentity
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.messages import decode
-from appliance.storage import frames
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import RemoteError, StateError
-from appliance.words.ids import Monotonic
-from appliance.words.settings import Consensus
+from appliance.storage import wal
+from appliance.storage.wal import ConsensusLog
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.bench import HEARTBEAT, TIMEOUT, Bench
+from tests.unit.raft.harness import HEARTBEAT, TIMEOUT, Bench
 
 MEMBERS = ("node1", "node2", "node3")
 
@@ -75,8 +75,8 @@ def voters(content: bytes, scratch: Path) -> None:
     """The file that says who votes: under a sound checksum, or as it is."""
     folder = scratch / "voters"
     folder.mkdir(exist_ok=True)
-    (folder / "vote").write_bytes(frames.frame(msgspec.msgpack.encode([("vote", 3, None)])))
-    for each in (content, frames.frame(content)):
+    (folder / "vote").write_bytes(wal.frame(msgspec.msgpack.encode([("vote", 3, None)])))
+    for each in (content, wal.frame(content)):
         (folder / "voters").write_bytes(each)
         try:
             with ConsensusLog(folder) as opened:
@@ -90,7 +90,7 @@ def voters(content: bytes, scratch: Path) -> None:
 def certificates(content: bytes, identity: NodeIdentity, scratch: Path) -> None:
     """A certificate that a member shows; the file of those that a node knows, with a sound checksum or as it is."""
     file = scratch / "certificates"
-    for written in (b"", content, frames.frame(content)):
+    for written in (b"", content, wal.frame(content)):
         file.write_bytes(written) if written else file.unlink(missing_ok=True)
         try:
             known = ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file)

@@ -14,35 +14,34 @@ import pyarrow as pa
 import pyarrow.parquet
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.compression import encode as encode_update
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.encoding import encode as encode_update
-from appliance.aggregation.state import Moment, serialise_model, state_name
-from appliance.aggregation.sums import ColumnSums
-from appliance.aggregation.tensors import count_of
-from appliance.exchange.envelopes import seal
-from appliance.exchange.envelopes.padding import pad
-from appliance.exchange.sealed.tokens.wallet import Wallet
-from appliance.mesh.frames import FrameKind, Hello, frame
-from appliance.mesh.pki.authority import certificate_pem, key_pem, new_key, request_pem
-from appliance.mesh.pki.revocations import revoke
+from appliance.aggregation.serialization import Moment, count_of, serialise_model, state_name
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import TaskSettings
+from appliance.common.study import FirstModel, Study
+from appliance.crypto.envelope import seal
+from appliance.crypto.envelope.padding import pad
+from appliance.exchange.sealed.blind_tokens import Wallet
+from appliance.mesh.stream import FrameKind, Hello, frame
+from appliance.pki.authority import certificate_pem, key_pem, new_key, request_pem
+from appliance.pki.trust_store import revoke
+from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.raft import messages as consensus
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.snapshot import Snapshot, encode_snapshot
 from appliance.rounds.studies import Studies
-from appliance.storage import frames
+from appliance.storage import wal
 from appliance.storage.models import PendingUpdate, Residual
-from appliance.trainer import examples
-from appliance.trainer.checkpoints import CheckpointHeader, TrainingId
-from appliance.words.ids import digest_of
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import TaskSettings
-from appliance.words.studies import FirstModel, Study
+from appliance.trainer import shards
+from appliance.trainer.checkpoint import CheckpointHeader, TrainingId
 from tests.fuzz.raft_targets import cluster
 from tests.fuzz.table_targets import SUMMED_COLUMNS
 from tests.fuzz.targets import COUNTED_CLASSES, ENCODINGS, LAYOUT, ROUND_KEY, WHEN, authority, recipient
-from tests.parts import parts_of
-from tests.unit.raft.bench import HEARTBEAT, Bench
+from tests.legacy_entries import parts_of
+from tests.unit.raft.harness import HEARTBEAT, Bench
 
 CORPUS = Path(__file__).with_name("corpus")
 _VECTORS = Path(__file__).parents[1] / "vectors"
@@ -145,7 +144,7 @@ _KEPT = {
     "weights": digest_of(b"weights"),
 }
 _CHECKPOINT = msgspec.msgpack.encode(CheckpointHeader(TrainingId(7, _INITIAL.digest, _INITIAL.digest), 2, 31))
-_EXAMPLES = examples.Examples(np.zeros((1, 28, 28), np.uint8), np.array([7], np.uint8))
+_EXAMPLES = shards.Examples(np.zeros((1, 28, 28), np.uint8), np.array([7], np.uint8))
 
 
 def write() -> None:
@@ -188,7 +187,7 @@ def _examples() -> dict[str, list[bytes]]:
         "kept_update": [msgspec.msgpack.encode(_KEPT)],
         "residual": [msgspec.msgpack.encode(Residual(bytes(16), "digits", bytes(32), memoryview(b"weights")))],
         "studies": list(_committed()),
-        "shard": [examples.encode(_EXAMPLES, _EXAMPLES)],
+        "shard": [shards.encode(_EXAMPLES, _EXAMPLES)],
     }
 
 
@@ -315,13 +314,13 @@ def _log_files(snapshot: bytes) -> Iterator[bytes]:
     proven = msgspec.msgpack.encode([("proven", state.proof, state.entries), ("signed", state.signed)])
     for payload in (first, msgspec.msgpack.encode([("begins", 0, 0)]), records, proven):
         yield bytes([129]) + payload
-        yield bytes([0]) + frames.frame(payload)
-    yield bytes([0]) + frames.frame(records) + frames.frame(more)
-    yield bytes([0]) + frames.frame(records) + frames.frame(more)[:-3]
+        yield bytes([0]) + wal.frame(payload)
+    yield bytes([0]) + wal.frame(records) + wal.frame(more)
+    yield bytes([0]) + wal.frame(records) + wal.frame(more)[:-3]
     yield bytes([130]) + msgspec.msgpack.encode([("vote", 3, None, None)])
-    yield from (bytes([1]) + frames.frame(payload) for payload in (vote, old_vote))
+    yield from (bytes([1]) + wal.frame(payload) for payload in (vote, old_vote))
     yield bytes([128 + 3]) + snapshot
-    yield bytes([2]) + frames.frame(snapshot)
+    yield bytes([2]) + wal.frame(snapshot)
     own = ("entry", consensus.Entry(1, 1, "leads", b"node1"))
     for choice, written in (
         (129, [own, ("entry", _member_entry(2)), ("commit", 1)]),

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.storage import frames
+from appliance.storage import wal
 
 Bytes = Callable[[bytes, int], bytes]
 """Changes any bytes, which may have a length afterwards."""
@@ -69,7 +69,7 @@ def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
         return content[:1] + mutate(content[1:], most - 1, seed, plain)
     payloads, position = [], 1
     while position < len(content):
-        payload, position = frames.parse(content, position)
+        payload, position = wal.parse(content, position)
         if payload is None:
             return plain(content, most)
         payloads.append(payload)
@@ -77,7 +77,7 @@ def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
     payloads[chosen] = mutate(payloads[chosen], most, seed, plain)
     if chance.random() < 0.1:
         payloads.insert(chosen, chance.choice(payloads))
-    framed = content[:1] + b"".join(map(frames.frame, payloads))
+    framed = content[:1] + b"".join(map(wal.frame, payloads))
     return plain(content, most) if len(framed) > most else framed
 
 

@@ -3,10 +3,10 @@
 import contextlib
 from pathlib import Path
 
-from appliance.aggregation.sums import ColumnSums
-from appliance.aggregation.validation import is_finite
-from appliance.trainer.tables.reading import Table
-from appliance.words.errors import OperatorError, RemoteError
+from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.update_validation import is_finite
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.trainer.tabular.table import Table
 
 SUMMED_COLUMNS = 2
 

@@ -17,37 +17,34 @@ import msgspec
 import numpy as np
 from cryptography import x509
 
+from appliance.aggregation.compression import encode
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.encoding import encode
-from appliance.aggregation.state import parse_model, serialise_model
-from appliance.aggregation.validation import is_finite, parse_update
+from appliance.aggregation.serialization import parse_model, serialise_model
+from appliance.aggregation.update_validation import is_finite, parse_update
+from appliance.common.errors import OperatorError, RemoteError, StateError
+from appliance.common.model_metadata import Encoding, TensorLayout
+from appliance.common.settings import Identity
+from appliance.common.study import Study
 from appliance.config import config, template
 from appliance.config.study_file import load_study, parse_study, render_study
-from appliance.exchange.envelopes import keys, seal
-from appliance.exchange.envelopes.format import format_header, parse_header
-from appliance.exchange.envelopes.keys import PrivateKey
-from appliance.exchange.envelopes.padding import BLOCK, pad, padded_length, unpad
-from appliance.exchange.sealed.tokens import blind
-from appliance.exchange.sealed.tokens.mint import TokenIssuer
-from appliance.exchange.sealed.tokens.token import Token
-from appliance.exchange.sealed.tokens.wallet import Wallet
-from appliance.mesh.frames import FrameKind, FrameReader, read_hello, read_names
-from appliance.mesh.pki.authority import Authority, new_key
-from appliance.mesh.pki.certificates import MALFORMED, cluster_of, has_signed, is_issued_by, node_name_of
-from appliance.mesh.pki.identity import NodeIdentity, read_certificate
-from appliance.mesh.pki.revocations import parse_list
-from appliance.mesh.pki.statements import StatementVerifier
-from appliance.mesh.pki.trust import TrustStore
+from appliance.crypto import blind_rsa
+from appliance.crypto.envelope import keys, seal
+from appliance.crypto.envelope.header import format_header, parse_header
+from appliance.crypto.envelope.keys import PrivateKey
+from appliance.crypto.envelope.padding import BLOCK, pad, padded_length, unpad
+from appliance.exchange.sealed.blind_tokens import Token, TokenIssuer, Wallet
+from appliance.mesh.stream import FrameKind, FrameReader, read_hello, read_names
+from appliance.pki.authority import Authority, new_key
+from appliance.pki.certificates import MALFORMED, cluster_of, has_signed, is_issued_by, node_name_of
+from appliance.pki.identity import NodeIdentity, read_certificate
+from appliance.pki.leader_statements import StatementVerifier
+from appliance.pki.trust_store import TrustStore, parse_list
+from appliance.protocol import messages
 from appliance.raft import membership
 from appliance.raft import messages as consensus_messages
 from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
-from appliance.storage import frames
-from appliance.storage.log import ConsensusLog
-from appliance.words import messages
-from appliance.words.errors import OperatorError, RemoteError, StateError
-from appliance.words.models import Encoding, TensorLayout
-from appliance.words.settings import Identity
-from appliance.words.studies import Study
+from appliance.storage import wal
+from appliance.storage.wal import ConsensusLog
 from tests.fuzz import inner_targets as inner
 from tests.fuzz import raft_targets as rafts
 from tests.fuzz import table_targets as tables
@@ -268,10 +265,10 @@ def log(content: bytes) -> None:
     for file in folder.iterdir():
         file.unlink()
     if name != "vote":
-        (folder / "vote").write_bytes(frames.frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
+        (folder / "vote").write_bytes(wal.frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
     if content[0] & WITH_SNAPSHOT:
-        (folder / "snapshot").write_bytes(frames.frame(encode_snapshot(_BESIDE_A_LOG)))
-    (folder / name).write_bytes(frames.frame(content[1:]) if framed else content[1:])
+        (folder / "snapshot").write_bytes(wal.frame(encode_snapshot(_BESIDE_A_LOG)))
+    (folder / name).write_bytes(wal.frame(content[1:]) if framed else content[1:])
     try:
         with ConsensusLog(folder) as opened:
             found = opened.hard_state, dataclasses.replace(opened.kept, entries=tuple(opened.kept.entries))
@@ -341,7 +338,7 @@ def tokens(content: bytes) -> None:
         lambda: mint.sign("node1", content),
         lambda: wallet.take(_RECIPIENT.recipient.rsa, ROUND_KEY, content),
         lambda: mint.check(Token(content[:32], content[32:])),
-        lambda: blind.verify(b"message", content, _RECIPIENT.recipient.rsa),
+        lambda: blind_rsa.verify(b"message", content, _RECIPIENT.recipient.rsa),
     ):
         try:
             use()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.storage.log import ConsensusLog
+from appliance.storage.wal import ConsensusLog
 from tests.fuzz import raft_targets, targets
 from tests.fuzz.__main__ import LARGEST
 from tests.fuzz.structure import MUTATORS, Bytes

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from appliance.raft.messages import Entry
-from appliance.storage import frames
+from appliance.storage import wal
 from tests.fuzz.structure import MUTATORS, mutate, mutate_log
 from tests.fuzz.targets import TARGETS
 
@@ -71,13 +71,13 @@ def test_what_is_no_msgpack_is_left_to_libfuzzer(content: bytes) -> None:
 
 def test_frames_of_a_log_keep_sound_checksums() -> None:
     content = b"\0" + b"".join(
-        frames.frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
+        wal.frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
     )
     sound = 0
     for seed in SEEDS:
         changed = mutate_log(content, 4096, seed, flip)
-        payload, end = frames.parse(changed, 1)
-        sound += payload is not None and frames.parse(changed, end)[0] is not None and changed != content
+        payload, end = wal.parse(changed, 1)
+        sound += payload is not None and wal.parse(changed, end)[0] is not None and changed != content
     assert sound > 0.6 * len(SEEDS)
 
 

@@ -33,12 +33,12 @@ class Caught:
 
 def checks_for(file: str) -> tuple[str, ...]:
     """Return what to run for a broken file, the quickest to the point first."""
-    if file.startswith("appliance/raft/") or file == "appliance/words/quorum.py":
+    if file.startswith("appliance/raft/") or file == "appliance/common/quorum.py":
         return ("tests/unit/raft", *_SIMULATORS)
     package = file.split("/")[1]
-    if file.endswith(("/gathering.py", "/giving.py")):
+    if package == "exchange" and file.endswith(("/aggregator.py", "/participant.py")):
         return ("tests/scenarios", "tests/unit/rounds")
-    if file.endswith("/rosters.py"):  # a whole core says what follows from its log
+    if file.endswith("/cohort_validation.py"):  # a whole core says what follows from its log
         return ("tests/unit/node",)
     if package == "rounds":
         return ("tests/scenarios", "tests/unit/rounds", "tests/unit/node")

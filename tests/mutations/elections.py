@@ -4,15 +4,15 @@ from tests.mutations.mutation import Mutation
 
 CORE = "appliance/raft/core.py"
 ROLES = "appliance/raft/roles.py"
-BALLOT = "appliance/raft/ballot.py"
-LEASE = "appliance/raft/lease.py"
-CANDIDACY = "appliance/raft/candidacy.py"
-TALLY = "appliance/raft/tally.py"
-QUORUM = "appliance/words/quorum.py"
+BALLOT = "appliance/raft/election.py"
+LEASE = "appliance/raft/timers.py"
+CANDIDACY = "appliance/raft/election.py"
+TALLY = "appliance/raft/election.py"
+QUORUM = "appliance/common/quorum.py"
 LOG = "appliance/raft/log.py"
 READY = "appliance/raft/ready.py"
-LEADERSHIP = "appliance/raft/leadership.py"
-TIMEOUT = "appliance/raft/timeout.py"
+LEADERSHIP = "appliance/raft/leader.py"
+TIMEOUT = "appliance/raft/timers.py"
 
 ELECTIONS = (
     Mutation(
@@ -163,14 +163,14 @@ ELECTIONS = (
     ),
     Mutation(
         "votes that nobody checks",
-        "appliance/raft/proof.py",
+        "appliance/raft/quorum_certificates.py",
         "if keys.has_signed(name, content, signature)}",
         "if signature}",
         "one member signs in the names of all",
     ),
     Mutation(
         "signatures of anybody count",
-        "appliance/raft/proof.py",
+        "appliance/raft/quorum_certificates.py",
         "for name, signature in proof.signatures.items() if name in voters}",
         "for name, signature in proof.signatures.items()}",
         "removed nodes and learners elect and commit",

@@ -4,10 +4,10 @@ from tests.mutations.elections import CORE, LEADERSHIP, LOG, ROLES
 from tests.mutations.mutation import Mutation
 from tests.mutations.signatures import COLLECTOR
 
-FETCHED = "appliance/raft/fetched.py"
+FETCHED = "appliance/raft/snapshot_fetch.py"
 MEMBERSHIP = "appliance/raft/membership.py"
 SNAPSHOT = "appliance/raft/snapshot.py"
-TURNS = "appliance/raft/turns.py"
+TURNS = "appliance/raft/snapshot.py"
 
 MEMBERS = (
     Mutation(

@@ -3,8 +3,8 @@
 from tests.mutations.elections import LEADERSHIP, LOG
 from tests.mutations.mutation import Mutation
 
-FOLLOWING = "appliance/raft/following.py"
-TURNS = "appliance/raft/turns.py"
+FOLLOWING = "appliance/raft/follower.py"
+TURNS = "appliance/raft/snapshot.py"
 
 REPLICATION = (
     Mutation(

@@ -3,12 +3,12 @@
 from tests.mutations.elections import CORE, LEADERSHIP, LOG, QUORUM
 from tests.mutations.mutation import Mutation
 
-CHAIN = "appliance/raft/chain.py"
-COLLECTOR = "appliance/raft/collector.py"
-EVIDENCE = "appliance/raft/evidence.py"
-FOLLOWING = "appliance/raft/following.py"
+CHAIN = "appliance/raft/hash_chain.py"
+COLLECTOR = "appliance/raft/quorum_certificates.py"
+EVIDENCE = "appliance/raft/certified_state.py"
+FOLLOWING = "appliance/raft/follower.py"
 MEMBERSHIP = "appliance/raft/membership.py"
-ROSTER = "appliance/raft/voters.py"
+ROSTER = "appliance/raft/quorum_certificates.py"
 
 SIGNATURES = (
     Mutation(

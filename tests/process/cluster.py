@@ -13,14 +13,14 @@ from typing import BinaryIO, cast
 
 import msgspec
 
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.settings import Consensus, Delivery, Envelopes, ExchangeName, Privacy, Rounds
 from appliance.config import template
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName, StudyName
-from appliance.words.settings import Consensus, Delivery, Envelopes, ExchangeName, Privacy, Rounds
 from tests.ports import free_ports
 from tests.process.waiting import until
 

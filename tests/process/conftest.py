@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.config.cluster import ClusterPlan
+from appliance.config.cluster_init import ClusterPlan
 from tests.process.cluster import Cluster
 from tests.process.systemd import Systemd
 

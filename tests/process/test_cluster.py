@@ -7,7 +7,7 @@ import json
 import signal
 from typing import Any
 
-from appliance.words.settings import Rounds
+from appliance.common.settings import Rounds
 from tests.process.cluster import Cluster, NodeProcess, digest, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until

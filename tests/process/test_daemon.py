@@ -5,7 +5,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from appliance.words.settings import Machine, Rounds
+from appliance.common.settings import Machine, Rounds
 from tests.process.cluster import NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.systemd import Systemd

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import pytest
 from safetensors.numpy import load
 
+from appliance.common.settings import Consensus, ExchangeName
 from appliance.site.client import SOCKET, Site
-from appliance.words.settings import Consensus, ExchangeName
 from tests.process.cluster import plan
 from tests.process.conftest import MakeCluster
 

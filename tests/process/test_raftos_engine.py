@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.config.cluster import ClusterPlan
-from appliance.words.settings import Consensus
+from appliance.common.settings import Consensus
+from appliance.config.cluster_init import ClusterPlan
 from tests.process.cluster import Cluster, plan
 from tests.process.conftest import MakeCluster
 

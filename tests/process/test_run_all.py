@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from appliance.config.cluster import create_cluster
+from appliance.common.errors import OperatorError
+from appliance.config.cluster_init import create_cluster
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.words.errors import OperatorError
 from tests.process.cluster import cli, plan
 from tests.process.waiting import until
 

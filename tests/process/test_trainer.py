@@ -12,18 +12,18 @@ from typing import Literal, Self
 import msgspec
 import pytest
 
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
+from appliance.common.settings import StudiesSettings, TaskSettings, Training
+from appliance.common.study import Study
 from appliance.config import template
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.site.assignment import Assignment, WorkOrder, WorkResult
+from appliance.site.work import Assignment, WorkOrder, WorkResult
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.code import code_digest
-from appliance.words.errors import OperatorError
-from appliance.words.ids import Digest
-from appliance.words.settings import StudiesSettings, TaskSettings, Training
-from appliance.words.studies import Study
+from appliance.trainer.task_code import code_digest
 from tests.process.waiting import until
-from tests.unit.site.running import Node
+from tests.unit.site.server import Node
 
 HANGS_AFTER_S = 2
 IMPATIENT = (
@@ -214,7 +214,8 @@ def test_a_hundred_forked_trainings_with_two_threads_each_all_finish() -> None:
     """PyTorch's threads don't survive a fork: so the parent must never have used any."""
     program = """
 import os, torch
-from appliance.trainer import session, supervisor
+from appliance.trainer import session
+from appliance.trainer import supervisor
 for number in range(100):
     child = os.fork()
     if child == 0:

@@ -23,8 +23,8 @@ import numpy as np
 import safetensors.numpy
 from numpy.typing import NDArray
 
+from appliance.common.ids import StudyName
 from appliance.http.unix import UnixConnection
-from appliance.words.ids import StudyName
 from tests.process.waiting import until
 from tests.releases.stored import NODES, PORT, Cluster
 

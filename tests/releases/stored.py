@@ -9,7 +9,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-from appliance.words.ids import NodeName, StudyName
+from appliance.common.ids import NodeName, StudyName
 
 HERE = Path(__file__).parent
 RELEASES = tuple(sorted(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")))

@@ -18,24 +18,24 @@ from aiohttp import web
 from msgspec import inspect as kinds
 
 import p2pfl_node
-from appliance.operator.acting import acting
+from appliance.operator.admin_routes import acting
 from appliance.operator.metrics import exposition
-from appliance.operator.reading import monitoring, reading
+from appliance.operator.read_routes import monitoring, reading
 from appliance.site.server import _Handlers
 
 ROOT = Path(__file__).parents[2]
 
 GIVEN = {
     "node.toml": "appliance.config.config:Config",
-    "study file": "appliance.words.studies:Study",
-    "options of tabular": "appliance.trainer.tables.options:Options",
-    "POST /v1/requests": "appliance.words.requests:Request",
+    "study file": "appliance.common.study:Study",
+    "options of tabular": "appliance.trainer.tabular.options:Options",
+    "POST /v1/requests": "appliance.protocol.requests:Request",
     "query of GET /v1/work": "appliance.site.server:_Wanted",
     "POST /v1/work/*/progress": "appliance.site.server:_Progress",
     "query of PUT /v1/work/*/update": "appliance.site.server:_Result",
-    "POST /v1/work/*/judged": "appliance.site.assignment:Quality",
+    "POST /v1/work/*/judged": "appliance.site.work:Quality",
     "query of POST /v1/work/*/failure": "appliance.site.server:_Failure",
-    "PUT /v1/studies/*/gain": "appliance.words.models:Gain",
+    "PUT /v1/studies/*/gain": "appliance.common.model_metadata:Gain",
 }
 """What users write."""
 ANSWERS = {
@@ -43,43 +43,43 @@ ANSWERS = {
     "GET /v1/studies []": "appliance.operator.views:StudyDetails",
     "GET /v1/lineage []": "appliance.operator.views:LineageEntry",
     "GET /v1/members": "appliance.operator.views:MembersView",
-    "GET /v1/elections []": "appliance.node.elections:Election",
+    "GET /v1/elections []": "appliance.node.monitoring.history:Election",
     "GET /v1/history []": "appliance.operator.views:EventView",
     "POST /v1/reload": "appliance.operator.views:ReloadedView",
-    "GET /v1/work": "appliance.site.assignment:WorkOrder",
-    "GET /v1/spare-time": "appliance.site.assignment:IdlePolicy",
+    "GET /v1/work": "appliance.site.work:WorkOrder",
+    "GET /v1/spare-time": "appliance.site.work:IdlePolicy",
     "POST /v1/work/*/progress": "appliance.site.server:Answer",
 }
 ROWS = {
-    "Node.models": ("appliance.steering.rows:model_row", "GET /v1/lineage []"),
-    "Node.studies": ("appliance.steering.rows:study_row", "GET /v1/studies []"),
+    "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
+    "Node.studies": ("appliance.sdk.node:study_row", "GET /v1/studies []"),
 }
 """The function that makes each kind of row, and the answer that it takes."""
 FORMATS = {
-    "mesh": "appliance.words.messages:MeshMessage",
-    "mesh: hello": "appliance.mesh.frames:Hello",
-    "leader's statement": "appliance.words.messages:LeaderStatement",
-    "envelope to the leader": "appliance.words.messages:ToLeader",
-    "envelope to a participant": "appliance.words.messages:ToParticipant",
+    "mesh": "appliance.protocol.messages:MeshMessage",
+    "mesh: hello": "appliance.mesh.stream:Hello",
+    "leader's statement": "appliance.protocol.messages:LeaderStatement",
+    "envelope to the leader": "appliance.protocol.messages:ToLeader",
+    "envelope to a participant": "appliance.protocol.messages:ToParticipant",
     "consensus datagram": "appliance.raft.messages:RaftMessage",
-    "consensus/log": "appliance.storage.log:_Record",
-    "consensus/voters": "appliance.raft.durable:VoterHistory",
+    "consensus/log": "appliance.storage.wal:_Record",
+    "consensus/voters": "appliance.raft.hard_state:VoterHistory",
     "consensus/snapshot": "appliance.raft.snapshot:Snapshot",
     "consensus/snapshot: state": "appliance.rounds.studies:_Snapshot",
-    "entry: change": "appliance.words.requests:CommittedChange",
-    "entry: signed request": "appliance.words.requests:SignedRequest",
-    "entry: signed request: content": "appliance.words.requests:SiteRequest",
-    "entry: part": "appliance.words.requests:LegacyEntryPart",
-    "entry: model": "appliance.words.models:GlobalModel",
-    "entry: locked sum": "appliance.words.models:MaskedSum",
+    "entry: change": "appliance.protocol.requests:CommittedChange",
+    "entry: signed request": "appliance.protocol.requests:SignedRequest",
+    "entry: signed request: content": "appliance.protocol.requests:SiteRequest",
+    "entry: part": "appliance.protocol.requests:LegacyEntryPart",
+    "entry: model": "appliance.common.model_metadata:GlobalModel",
+    "entry: locked sum": "appliance.common.model_metadata:MaskedSum",
     "entry: members": "appliance.raft.membership:Membership",
     "evidence": "appliance.evidence.store:_Kept",
-    "judgements": "appliance.storage.judgements:LocalEvaluation",
-    "locks": "appliance.exchange.sum.keeping:_Kept",
+    "judgements": "appliance.storage.evaluations:LocalEvaluation",
+    "locks": "appliance.exchange.secagg.share_store:_Kept",
     "update": "appliance.storage.models:_Record",
     "residual": "appliance.storage.models:Residual",
-    "trainer/checkpoint": "appliance.trainer.checkpoints:CheckpointHeader",
-    "trainer/own": "appliance.trainer.own.folder:LocalModelRecord",
+    "trainer/checkpoint": "appliance.trainer.checkpoint:CheckpointHeader",
+    "trainer/own": "appliance.trainer.personalization.store:LocalModelRecord",
     "trainer/privacy": "appliance.trainer.privacy.ledger:LedgerEntry",
 }
 """What other nodes of this release say, and what lies in its folders."""
@@ -341,8 +341,8 @@ def files() -> dict[str, list[str]]:
         "installed": lines(r"^(?:%\S+(?:\([^)]*\))? )*(/(?:etc|var|usr/(?:bin|lib\w*))/\S+)", "packaging/rpm/*.spec"),
         "alerts": lines(r"alert: (\w+)", "packaging/monitoring/*.rules.yml"),
         "environment": lines(r"\b(P2PFL_[A-Z]+)\b", "appliance/**/*.py", "packaging/rpm/p2pfl-trainer"),
-        "built-in tasks": sorted(_found("appliance.trainer.code:BUILT_IN")),
-        "entry points": [_found("appliance.trainer.code:GROUP")],
+        "built-in tasks": sorted(_found("appliance.trainer.task_code:BUILT_IN")),
+        "entry points": [_found("appliance.trainer.task_code:GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
         "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/operator/*.py"),
     }

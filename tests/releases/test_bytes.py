@@ -10,22 +10,22 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from appliance.common.buffers import encode_parts
+from appliance.common.ids import Digest, StudyName
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.study import Study
 from appliance.config.config import load
 from appliance.evidence import store
-from appliance.exchange.sum import keeping
+from appliance.exchange.secagg import share_store
+from appliance.protocol.log_entries import read_entry
+from appliance.protocol.requests import CommittedChange, SignedRequest
 from appliance.raft import messages as consensus
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
 from appliance.rounds.studies import Studies, StudyState
-from appliance.storage import frames, judgements, log, models
-from appliance.trainer import checkpoints, tasks
+from appliance.storage import evaluations, models, wal
+from appliance.trainer import checkpoint, task_loader
 from appliance.trainer.privacy.ledger import LedgerEntry
 from appliance.trainer.trainer import Trainer
-from appliance.words.entries import read_entry
-from appliance.words.ids import Digest, StudyName
-from appliance.words.models import GlobalModel
-from appliance.words.parts import encode_parts
-from appliance.words.requests import CommittedChange, SignedRequest
-from appliance.words.studies import Study
 from tests.releases.stored import RELEASES, UNSIGNED, unpack
 
 DIGEST_BYTES = 32
@@ -56,7 +56,7 @@ def states(stored: Path) -> list[Path]:
 def payloads(file: Path) -> Iterator[bytes]:
     content, position = file.read_bytes(), 0
     while position < len(content):
-        payload, position = frames.parse(content, position)
+        payload, position = wal.parse(content, position)
         assert payload is not None
         yield payload
 
@@ -79,14 +79,14 @@ def _is_part(stored: object, written: object) -> bool:
 def entries(state: Path) -> Iterator[consensus.Entry]:
     """Yield what a log has."""
     for payload in payloads(state / "consensus/log"):
-        yield from (record.entry for record in log._decoder.decode(payload) if isinstance(record, log._Appended))
+        yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._Appended))
 
 
 def test_consensus(stored: Path, release: str) -> None:
     for state in states(stored):
         for file in (state / "consensus/vote", state / "consensus/log"):
             for payload in payloads(file):
-                assert is_again(payload, log._encoder.encode(log._decoder.decode(payload)), release)
+                assert is_again(payload, wal._encoder.encode(wal._decoder.decode(payload)), release)
         (payload,) = payloads(state / "consensus/snapshot")
         snapshot = decode_snapshot(payload)
         assert is_again(payload, encode_snapshot(snapshot), release)
@@ -115,10 +115,10 @@ def checked(file: Path, magic: bytes) -> memoryview:
 def test_what_a_node_keeps(stored: Path, release: str) -> None:
     residuals = updates = 0
     for state in states(stored):
-        content = checked(state / "judgements", judgements.EvaluationStore._MAGIC)
-        assert msgspec.msgpack.encode(judgements._decoder.decode(content)) == content
-        content = checked(state / "locks/locks", keeping.ShareStore._MAGIC)
-        assert is_again(content, msgspec.msgpack.encode(keeping._decoder.decode(content)), release)
+        content = checked(state / "judgements", evaluations.EvaluationStore._MAGIC)
+        assert msgspec.msgpack.encode(evaluations._decoder.decode(content)) == content
+        content = checked(state / "locks/locks", share_store.ShareStore._MAGIC)
+        assert is_again(content, msgspec.msgpack.encode(share_store._decoder.decode(content)), release)
         if (state / "update/residual").exists():
             content = checked(state / "update/residual", models.ResidualStore._MAGIC)
             assert b"".join(encode_parts(models._residual_decoder.decode(content))) == content
@@ -141,9 +141,9 @@ def test_evidence_store(stored: Path, release: str) -> None:
 
 def test_what_a_trainer_keeps(stored: Path) -> None:
     for state in states(stored):
-        content = checked(state / "trainer/checkpoint/checkpoint", checkpoints._MAGIC)
-        header = checkpoints._decode(content).header
-        assert bytes(content[checkpoints._LENGTH_BYTES :]).startswith(msgspec.msgpack.encode(header))
+        content = checked(state / "trainer/checkpoint/checkpoint", checkpoint._MAGIC)
+        header = checkpoint._decode(content).header
+        assert bytes(content[checkpoint._LENGTH_BYTES :]).startswith(msgspec.msgpack.encode(header))
         account = (state / "trainer/privacy/loans.json").read_bytes()
         assert (
             msgspec.json.format(msgspec.json.encode(msgspec.json.decode(account, type=dict[Digest, LedgerEntry])))
@@ -169,5 +169,5 @@ def test_tasks_have_their_fingerprints_and_code_its_digest(stored: Path, tmp_pat
     """A lineage goes on only with the task that it began with."""
     node = load(stored / "clean/node0/node.toml")
     for state in studies(stored, "clean").values():
-        task = tasks.load(state.study.task, node.data[state.study.task.data], tmp_path, node.studies.code)
+        task = task_loader.load(state.study.task, node.data[state.study.task.data], tmp_path, node.studies.code)
         assert Trainer(state.study.training, task).fingerprint == state.first.task

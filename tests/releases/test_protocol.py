@@ -1,4 +1,4 @@
-"""Nodes of neighbouring releases work together: what the older one can't read is declared in ``words/protocol.py``."""
+"""Nodes of neighbouring releases work together: what the older one can't read is declared in ``protocol/versioning.py``."""
 
 import copy
 import json
@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 
 import pytest
 
-from appliance.words.protocol import NEW, PROTOCOL
+from appliance.protocol.versioning import NEW, PROTOCOL
 from tests.releases.surface import surface
 from tests.releases.test_surface import RELEASES, Surface
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.scenarios.commands import play
+from tests.scenarios.harness import Stage
 from tests.scenarios.script import replay
-from tests.scenarios.sentences import play
-from tests.scenarios.stage import Stage
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 

@@ -18,39 +18,41 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "appliance"
 PUBLIC = ROOT / "p2pfl_node"
 
-WORDS, CORE, EXCHANGE, SHELL, WORK, NODE, LOCAL, CLI, START = range(9)
+COMMON, PROTOCOL, CORE, EXCHANGE, CRYPTO, ADAPTER, JOBS, NODE, LOCAL, CLI, START = range(11)
 LAYER = {
-    "words": WORDS,
+    "moved_modules": COMMON,
+    "common": COMMON,
+    "protocol": PROTOCOL,
     "raft": CORE,
     "rounds": CORE,
     "aggregation": CORE,
-    "exchange.envelopes.format": CORE,
-    "exchange.envelopes.padding": CORE,
+    "crypto.envelope.header": CORE,
+    "crypto.envelope.padding": CORE,
     "validation": EXCHANGE,
-    "exchange.gathering": EXCHANGE,
+    "exchange.factory": EXCHANGE,
     "exchange.sealed.actions": EXCHANGE,
-    "exchange.sealed.gathering": EXCHANGE,
-    "exchange.sealed.giving": EXCHANGE,
-    "exchange.sealed.stem": CORE,
-    "exchange.sum.gathering": EXCHANGE,
-    "exchange.sum.giving": EXCHANGE,
-    "exchange.sum.rosters": EXCHANGE,
-    "exchange.envelopes": SHELL,
-    "exchange.sealed.tokens": SHELL,
-    "mesh": SHELL,
-    "consensus": SHELL,
-    "evidence": SHELL,
-    "storage": SHELL,
-    "systemd": SHELL,
-    "http": SHELL,
-    "site": SHELL,
-    "trainer": SHELL,
-    "operator": SHELL,
-    "exchange": WORK,
-    "config": WORK,
+    "exchange.sealed.aggregator": EXCHANGE,
+    "exchange.sealed.participant": EXCHANGE,
+    "exchange.sealed.anonymous_routing": CORE,
+    "exchange.secagg.aggregator": EXCHANGE,
+    "exchange.secagg.participant": EXCHANGE,
+    "exchange.secagg.cohort_validation": EXCHANGE,
+    "crypto": CRYPTO,
+    "pki": CRYPTO,
+    "mesh": ADAPTER,
+    "consensus": ADAPTER,
+    "evidence": ADAPTER,
+    "storage": ADAPTER,
+    "systemd": ADAPTER,
+    "http": ADAPTER,
+    "site": ADAPTER,
+    "trainer": ADAPTER,
+    "operator": ADAPTER,
+    "exchange": JOBS,
+    "config": JOBS,
     "node": NODE,
     "node.core": NODE,
-    "steering": NODE,
+    "sdk": NODE,
     "local": LOCAL,
     "cli": CLI,
     "__main__": START,
@@ -65,19 +67,19 @@ IMPURE_MODULES = {
 MAY = {
     # They are handed their source of randomness, and name its type: random.Random. Its functions stay forbidden.
     ("raft", "random"),
-    ("exchange.sealed.stem", "random"),
+    ("exchange.sealed.anonymous_routing", "random"),
 }
 
 NEIGHBOURS = {
     # Whole files, durable and atomic: the one way to write, so that no shell invents a second one (invariant 9).
     ("trainer", "storage.files"),
-    ("trainer", "storage.checked"),
-    ("mesh", "storage.files"),
+    ("trainer", "storage.checksummed"),
+    ("pki", "storage.files"),
     # Secrets are read by one function, which refuses a file that others may read too.
-    ("consensus", "storage.guarded"),
-    ("mesh", "storage.guarded"),
+    ("consensus", "storage.secret_files"),
+    ("pki", "storage.secret_files"),
     # The driver of consensus is the shell that keeps its promise "durable, then send": it owns log and socket.
-    ("consensus", "storage.log"),
+    ("consensus", "storage.wal"),
     ("evidence", "storage"),
     # Both APIs are HTTP on Unix sockets.
     ("operator", "http"),
@@ -153,7 +155,7 @@ def test_nothing_at_home_makes_a_core_impure() -> None:
     wrong = [
         f"{module} imports {name}"
         for module, name in own
-        if _part(module) in PURE and _part(name) not in {*PURE, "words"}
+        if _part(module) in PURE and _part(name) not in {*PURE, "common", "protocol"}
     ]
     assert wrong == []
 
@@ -176,7 +178,13 @@ def _core(name: str) -> str:
 
 def test_what_only_the_sealed_exchange_needs_is_known_to_nobody_else() -> None:
     """Stems, tokens, windows and receipts: the other exchange has none, and rounds don't depend on them."""
-    allowed = {"exchange.gathering", "exchange.aggregator", "exchange.participant", "node.conductor", "node.wiring"}
+    allowed = {
+        "exchange.factory",
+        "exchange.aggregator_jobs",
+        "exchange.participant_jobs",
+        "node.dispatcher",
+        "node.wiring",
+    }
     wrong = [
         f"{module} imports {name}"
         for module, name in _own_imports()
@@ -210,10 +218,10 @@ def _calls(tree: ast.Module) -> Iterator[str]:
 
 
 def test_words_import_only_words_and_no_shell_of_the_system() -> None:
-    # words.clock holds the two clocks of the product beside their protocols; settings name files as paths.
-    may = {("words.clock", "time"), ("words.clock", "datetime"), ("words.settings", "pathlib")}
+    # common.clock holds the two clocks of the product beside their protocols; settings name files as paths.
+    may = {("common.clock", "time"), ("common.clock", "datetime"), ("common.settings", "pathlib")}
     for module, tree in _modules():
-        if module and _part(module) == "words":
+        if module and _part(module) in {"common", "protocol"}:
             tops = {name.split(".")[0] for name in _imports(tree)}
             assert not {top for top in tops & IMPURE_MODULES if (module, top) not in may}, module
 
@@ -259,6 +267,15 @@ def test_a_program_that_talks_to_its_node_does_not_import_torch(names: str, need
         name for name in loaded if name.startswith("appliance.") and Path(ROOT, f"{name.replace('.', '/')}.py").exists()
     }
     assert ours <= set(client["py-modules"])
+
+
+def test_import_paths_of_release_0_2_give_the_same_classes():
+    script = (
+        "from appliance.steering.node import Node; from appliance.words.errors import OperatorError;"
+        "import appliance.words.errors, p2pfl_node as p;"
+        "assert (Node, OperatorError, appliance.words.errors.NodeGoneError) == (p.Node, p.OperatorError, p.NodeGoneError)"
+    )
+    subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)
 
 
 def test_every_exception_is_used() -> None:

@@ -11,11 +11,10 @@ from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from appliance.exchange.envelopes import seal
-from appliance.exchange.envelopes.format import KEM_BYTES, EnvelopeKind, Header
-from appliance.exchange.envelopes.keys import PrivateKey, RecipientKey, round_key_id
-from appliance.exchange.envelopes.stream import CHUNK, TAG
-from appliance.exchange.envelopes.wrapping import unwrap, wrap
+from appliance.crypto.envelope import seal
+from appliance.crypto.envelope.header import KEM_BYTES, EnvelopeKind, Header
+from appliance.crypto.envelope.keys import PrivateKey, RecipientKey, round_key_id, unwrap, wrap
+from appliance.crypto.envelope.stream import CHUNK, TAG
 
 FOLDER = Path(__file__).parent
 ROUND_KEY = bytes(range(32))

@@ -5,19 +5,11 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.words.fields import wire_tag
-from appliance.words.locked_sums import (
-    AdvertiseKeys,
-    Cohort,
-    MaskedUpdate,
-    MaskedUpdateAck,
-    SeedShare,
-    SelfMaskSeeds,
-    SharesMissing,
-    SharesStored,
-    UnmaskShares,
-)
-from appliance.words.messages import (
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
+from appliance.common.settings import TaskSettings
+from appliance.common.study import FirstModel, Study
+from appliance.protocol.base import wire_tag
+from appliance.protocol.messages import (
     DirectModelRequest,
     EnvelopeMessage,
     ForwardedReply,
@@ -50,8 +42,7 @@ from appliance.words.messages import (
     UpgradeSigned,
     UpgradeWanted,
 )
-from appliance.words.models import GlobalModel, MaskedSum, Metrics
-from appliance.words.requests import (
+from appliance.protocol.requests import (
     AddMember,
     CommittedChange,
     EnableBft,
@@ -66,8 +57,17 @@ from appliance.words.requests import (
     SignedRequest,
     StartStudy,
 )
-from appliance.words.settings import TaskSettings
-from appliance.words.studies import FirstModel, Study
+from appliance.protocol.secagg_messages import (
+    AdvertiseKeys,
+    Cohort,
+    MaskedUpdate,
+    MaskedUpdateAck,
+    SeedShare,
+    SelfMaskSeeds,
+    SharesMissing,
+    SharesStored,
+    UnmaskShares,
+)
 
 FILE = Path(__file__).parent / "messages.json"
 DIGEST = "sha256:" + "ab" * 32

@@ -21,12 +21,10 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from appliance.raft.membership import Membership, encode_membership, membership_of
-from appliance.raft.messages import Entry
-from appliance.rounds.aggregator import ASKED_FOR
-from appliance.words.entries import read_entry
-from appliance.words.models import GlobalModel, MaskedSum
-from appliance.words.requests import (
+from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.settings import Consensus, Privacy, Rounds
+from appliance.protocol.log_entries import read_entry
+from appliance.protocol.requests import (
     AddMember,
     AuthorizeRollback,
     Finalize,
@@ -37,7 +35,9 @@ from appliance.words.requests import (
     SignedRequest,
     read_demand,
 )
-from appliance.words.settings import Consensus, Privacy, Rounds
+from appliance.raft.membership import Membership, encode_membership, membership_of
+from appliance.raft.messages import Entry
+from appliance.rounds.aggregator import ASKED_FOR
 from tests.virtual.chaos import _memory
 from tests.virtual.cluster import running
 from tests.virtual.forgery import change_field

@@ -18,15 +18,15 @@ from pathlib import Path
 from random import Random
 from typing import Any, Literal
 
-from appliance.words.ids import NodeName
-from appliance.words.models import Encoding
-from appliance.words.settings import Aggregation, Consensus, Delivery, Privacy, Rounds
-from appliance.words.studies import Study
+from appliance.common.ids import NodeName
+from appliance.common.model_metadata import Encoding
+from appliance.common.settings import Aggregation, Consensus, Delivery, Privacy, Rounds
+from appliance.common.study import Study
 from tests.virtual.cluster import EVERY_OTHER_MINUTE, Cluster, running
+from tests.virtual.faults import MENDING, MISCHIEF, make_peace
 from tests.virtual.loop import BEGIN, run_on_virtual_time
-from tests.virtual.mischief import MENDING, MISCHIEF, make_peace
 from tests.virtual.operators import ask_first
-from tests.virtual.steering import STEERING, draw_studies, end_all
+from tests.virtual.study_actions import STEERING, draw_studies, end_all
 
 
 @dataclass(frozen=True)

@@ -16,29 +16,29 @@ from unittest import mock
 
 import msgspec
 
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.ids import Monotonic, NodeName
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import Rounds, TaskSettings
+from appliance.common.study import Study
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.consensus.driver import COMPACT_AFTER
+from appliance.node.environment import Environment
 from appliance.node.full_disk import run_while_space_lasts
 from appliance.node.node import RunningNode
-from appliance.node.outside import Environment
 from appliance.node.wiring import running_node
 from appliance.systemd.notify import Notifier
-from appliance.trainer.code import code_digest
-from appliance.words.ids import Monotonic, NodeName
-from appliance.words.models import GlobalModel
-from appliance.words.settings import Rounds, TaskSettings
-from appliance.words.studies import Study
+from appliance.trainer.task_code import code_digest
 from tests.virtual.disk import Disk, Disks
+from tests.virtual.durability import Promises
 from tests.virtual.invariants import Invariants
-from tests.virtual.life import Life, Line, present_life
 from tests.virtual.loop import VirtualLoop
+from tests.virtual.modexp import quick_powers
 from tests.virtual.network import Network, VirtualMesh
-from tests.virtual.powers import quick_powers
-from tests.virtual.promises import Promises
+from tests.virtual.node_process import Life, Line, present_life
+from tests.virtual.observer import Witness
 from tests.virtual.threads import FixedKeyPool, VirtualWorker
 from tests.virtual.trainer import BATCHES, virtual_trainer
-from tests.virtual.witness import Witness
 
 _CODE = Path(__file__).parent
 TOY = TaskSettings(name="toy:make", code=code_digest("toy:make", _CODE))

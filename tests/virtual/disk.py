@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from appliance.words.ids import NodeName
+from appliance.common.ids import NodeName
 
 
 @dataclass

@@ -6,16 +6,16 @@ from collections.abc import Callable
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
 
 from appliance.aggregation.counts import Counts
-from appliance.exchange.envelopes.format import EnvelopeKind, parse_header
-from appliance.exchange.envelopes.keys import PrivateKey, key_id_of, load_public, load_recipient, public_der
-from appliance.exchange.envelopes.padding import pad, padded_length
-from appliance.exchange.envelopes.seal import open_envelope, seal_parts
-from appliance.exchange.sealed.tokens.token import Token
-from appliance.exchange.sealed.tokens.wallet import SEED_BYTES, Wallet
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.words.clock import wall_clock
-from appliance.words.ids import Digest, Monotonic, NodeName
-from appliance.words.messages import (
+from appliance.common.clock import wall_clock
+from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.model_metadata import Encoding
+from appliance.crypto.envelope.header import EnvelopeKind, parse_header
+from appliance.crypto.envelope.keys import PrivateKey, key_id_of, load_public, load_recipient, public_der
+from appliance.crypto.envelope.padding import pad, padded_length
+from appliance.crypto.envelope.seal import open_envelope, seal_parts
+from appliance.exchange.sealed.blind_tokens import SEED_BYTES, Token, Wallet
+from appliance.pki.identity import NodeIdentity
+from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
     MeshMessage,
@@ -31,7 +31,6 @@ from appliance.words.messages import (
     decode_to_participant,
     encode,
 )
-from appliance.words.models import Encoding
 from tests.virtual.cluster import Cluster
 from tests.virtual.network import VirtualMesh
 from tests.virtual.threads import FixedKeyPool

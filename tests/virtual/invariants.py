@@ -4,15 +4,15 @@ import hashlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, StudyName, Term, Version
+from appliance.common.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.node.node import RunningNode
+from appliance.protocol.requests import CommittedChange
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action
 from appliance.rounds.studies import Studies, StudyState
-from appliance.words.ids import Digest, Monotonic, NodeName, RequestId, StudyName, Term, Version
-from appliance.words.models import GlobalModel, MaskedSum, WallTime
-from appliance.words.requests import CommittedChange
-from tests.virtual.effects import Effects, look
+from tests.virtual.request_effects import Effects, look
 
 if TYPE_CHECKING:
     from tests.virtual.cluster import Cluster

@@ -12,21 +12,20 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Self
 
-from appliance.mesh.body import Spool
-from appliance.mesh.complaints import PeerFaultLog
-from appliance.mesh.held import BufferedConnection
-from appliance.mesh.label import label_of
-from appliance.mesh.lanes import StreamManager
-from appliance.mesh.pki.identity import LANE, NodeIdentity
-from appliance.mesh.server import OnMessage, Wants
-from appliance.words.clock import Clock, WallClock
-from appliance.words.errors import RemoteError
-from appliance.words.ids import NodeName
-from appliance.words.messages import MeshMessage, Revocations, decode_mesh
-from appliance.words.parts import encode_parts, join
-from appliance.words.protocol import fitted, is_known
-from appliance.words.settings import Member
-from tests.virtual.wires import VirtualDialler, Wire
+from appliance.common.buffers import encode_parts, join
+from appliance.common.clock import Clock, WallClock
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Member
+from appliance.mesh.fault_log import PeerFaultLog
+from appliance.mesh.headers import label_of
+from appliance.mesh.relay import BufferedConnection
+from appliance.mesh.server import OnMessage, Spool, Wants
+from appliance.mesh.stream_manager import StreamManager
+from appliance.pki.identity import LANE, NodeIdentity
+from appliance.protocol.messages import MeshMessage, Revocations, decode_mesh
+from appliance.protocol.versioning import fitted, is_known
+from tests.virtual.connections import VirtualDialler, Wire
 
 
 @dataclass

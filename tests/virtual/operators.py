@@ -6,12 +6,12 @@ from typing import Literal
 
 import msgspec
 
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.settings import Delivery, Privacy, Rounds, TaskSettings
+from appliance.common.study import Study
+from appliance.protocol.requests import RemoveMember, Request, SetApproval
 from appliance.trainer.approvals import Approvals
-from appliance.words.errors import OperatorError
-from appliance.words.ids import Digest, NodeName, StudyName
-from appliance.words.requests import RemoveMember, Request, SetApproval
-from appliance.words.settings import Delivery, Privacy, Rounds, TaskSettings
-from appliance.words.studies import Study
 from tests.virtual.cluster import TOY, Cluster
 
 

@@ -5,11 +5,11 @@ from unittest import mock
 
 import pytest
 
+from appliance.common.ids import Monotonic, NodeName
+from appliance.common.settings import Consensus, ExchangeName, Privacy, Rounds
 from appliance.consensus.driver import ConsensusDriver
 from appliance.raft.core import Raft
 from appliance.raft.messages import RaftMessage, RequestVote
-from appliance.words.ids import Monotonic, NodeName
-from appliance.words.settings import Consensus, ExchangeName, Privacy, Rounds
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from appliance.mesh.pki.demands import sign
+from appliance.common.model_metadata import MaskedSum
+from appliance.common.settings import Privacy, Rounds
+from appliance.pki.request_signing import sign
+from appliance.protocol.requests import RemoveMember, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
-from appliance.words.models import MaskedSum
-from appliance.words.requests import RemoveMember, SiteRequest
-from appliance.words.settings import Privacy, Rounds
 from tests.virtual.byzantine import ATTACKS, ELSEWHERE, Adversary, encoded, play
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time

@@ -6,9 +6,9 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from appliance.cli.pki import pki
-from appliance.mesh.pki.certificates import is_issued_by
-from appliance.mesh.pki.identity import read_certificate
-from appliance.words.ids import NodeName
+from appliance.common.ids import NodeName
+from appliance.pki.certificates import is_issued_by
+from appliance.pki.identity import read_certificate
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 

@@ -5,9 +5,9 @@ from typing import Literal
 
 import pytest
 
+from appliance.common.model_metadata import Encoding
+from appliance.common.settings import Delivery, Envelopes, Rounds
 from appliance.storage.models import Residual, ResidualStore
-from appliance.words.models import Encoding
-from appliance.words.settings import Delivery, Envelopes, Rounds
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 

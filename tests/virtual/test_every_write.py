@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from appliance.words.ids import NodeName
-from appliance.words.settings import Delivery
+from appliance.common.ids import NodeName
+from appliance.common.settings import Delivery
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time, run_on_virtual_time
 

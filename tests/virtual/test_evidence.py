@@ -14,14 +14,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.settings import Privacy, Rounds
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.evidence import check
-from appliance.raft.contradictions import Equivocation
+from appliance.protocol.requests import RemoveMember, SetStudyState
+from appliance.raft.fault_detection import Equivocation
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import LogPoint, QuorumCertificate, Vote
-from appliance.raft.proof import content_of
-from appliance.words.requests import RemoveMember, SetStudyState
-from appliance.words.settings import Privacy, Rounds
+from appliance.raft.quorum_certificates import content_of
 from tests.releases.stored import HERE
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time

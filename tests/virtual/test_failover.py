@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
-from appliance.words.ids import NodeName
-from appliance.words.settings import Consensus, Privacy, Rounds
-from tests.unit.raft.bench import waiting_for
+from appliance.common.ids import NodeName
+from appliance.common.settings import Consensus, Privacy, Rounds
+from tests.unit.raft.harness import waiting_for
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 

@@ -3,10 +3,10 @@
 import asyncio
 from pathlib import Path
 
+from appliance.common.ids import NodeName
+from appliance.common.settings import Envelopes
 from appliance.consensus.driver import ConsensusDriver
-from appliance.words.ids import NodeName
-from appliance.words.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
-from appliance.words.settings import Envelopes
+from appliance.protocol.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
 from tests.unit.consensus.loopback import claims_to_lead
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time

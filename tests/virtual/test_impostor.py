@@ -16,11 +16,11 @@ import msgspec
 import numpy as np
 from safetensors.numpy import load, save
 
-from appliance.exchange.envelopes.format import SALT_BYTES, EnvelopeKind, Header, format_header
-from appliance.exchange.envelopes.keys import key_id_of, public_der
-from appliance.exchange.sealed.tokens.token import Token
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.words.messages import EnvelopeMessage, TokenRequest, encode
+from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header
+from appliance.crypto.envelope.keys import key_id_of, public_der
+from appliance.exchange.sealed.blind_tokens import Token
+from appliance.pki.identity import NodeIdentity
+from appliance.protocol.messages import EnvelopeMessage, TokenRequest, encode
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.impostor import Impostor, Make
 from tests.virtual.loop import on_virtual_time

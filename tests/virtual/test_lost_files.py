@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from appliance.rounds.step import ParticipantPhase
-from appliance.words.requests import RollBack
+from appliance.protocol.requests import RollBack
+from appliance.rounds.participant_state import ParticipantPhase
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask

@@ -5,10 +5,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName
-from appliance.words.requests import AddMember, RemoveMember
-from appliance.words.settings import Rounds
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds
+from appliance.protocol.requests import AddMember, RemoveMember
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask, remove

@@ -5,9 +5,9 @@ from random import Random
 
 import msgspec
 
+from appliance.common.ids import NodeName
+from appliance.common.settings import Delivery, Rounds
 from appliance.operator.views import SiteView
-from appliance.words.ids import NodeName
-from appliance.words.settings import Delivery, Rounds
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask_first, decide

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from appliance.words.errors import OperatorError
-from appliance.words.requests import Finalize, RollBack
-from appliance.words.settings import Privacy, Rounds
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Privacy, Rounds
+from appliance.protocol.requests import Finalize, RollBack
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask

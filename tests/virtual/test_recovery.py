@@ -7,14 +7,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from appliance.common.ids import NodeName
+from appliance.common.settings import Privacy, Rounds
 from appliance.config.config import Config
 from appliance.evidence import check
 from appliance.node.recovery import recovery
-from appliance.raft.beginning import TERMS
-from appliance.storage import frames
-from appliance.words.ids import NodeName
-from appliance.words.requests import AddMember
-from appliance.words.settings import Privacy, Rounds
+from appliance.protocol.requests import AddMember
+from appliance.raft.recovery import TERMS
+from appliance.storage import wal
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask
@@ -58,7 +58,7 @@ def forget_last_signatures(state: Path) -> None:
     content = (state / "evidence").read_bytes()
     ends = [0]
     while ends[-1] < len(content):
-        ends.append(frames.parse(content, ends[-1])[1])
+        ends.append(wal.parse(content, ends[-1])[1])
     (state / "evidence").write_bytes(content[: ends[-2]])
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.words.settings import Rounds
+from appliance.common.settings import Rounds
 from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 

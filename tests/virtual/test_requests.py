@@ -8,13 +8,13 @@ from unittest import mock
 import msgspec
 import pytest
 
-from appliance.consensus.places import membership_of
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Cluster as ClusterSettings
+from appliance.common.settings import Models
+from appliance.consensus.addresses import membership_of
+from appliance.protocol.requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
 from appliance.raft.membership import Membership
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName
-from appliance.words.requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
-from appliance.words.settings import Cluster as ClusterSettings
-from appliance.words.settings import Models
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask, decide, start, toy_study

@@ -7,10 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from appliance.local.watch import trains_again
+from appliance.common.errors import OperatorError
+from appliance.local.cluster_checks import trains_again
 from appliance.operator.views import ProblemView
-from appliance.words.errors import OperatorError
-from appliance.words.requests import SetStudyState
+from appliance.protocol.requests import SetStudyState
 from tests.virtual.cluster import QUICK, running
 from tests.virtual.loop import on_virtual_time
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 from random import Random
 
-from appliance.words.ids import NodeName
-from appliance.words.settings import Delivery, Rounds
+from appliance.common.ids import NodeName
+from appliance.common.settings import Delivery, Rounds
 from tests.virtual.cluster import EVERY_OTHER_MINUTE, Cluster, running
 from tests.virtual.loop import on_virtual_time
 

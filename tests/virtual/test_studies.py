@@ -7,11 +7,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.words.errors import OperatorError
-from appliance.words.ids import RequestId, StudyName
-from appliance.words.models import GlobalModel
-from appliance.words.requests import Request, SetStudyState, StartStudy
-from appliance.words.settings import Rounds, Training
+from appliance.common.errors import OperatorError
+from appliance.common.ids import RequestId, StudyName
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import Rounds, Training
+from appliance.protocol.requests import Request, SetStudyState, StartStudy
 from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask, ask_first, decide, start, toy_study

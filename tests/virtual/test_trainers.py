@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import NoReturn
 
-from appliance.words.errors import OperatorError
-from appliance.words.ids import NodeName
-from appliance.words.studies import Study
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.study import Study
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.trainer import VirtualTrainer

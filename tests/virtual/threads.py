@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import (
 )
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from appliance.exchange.envelopes.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, private_key
+from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, private_key
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class _Job:
 
 
 class VirtualWorker:
-    """As ``appliance.node.worker.WorkerThread``: jobs one after another, each of them after a short while.
+    """As ``appliance.node.executor.WorkerThread``: jobs one after another, each of them after a short while.
 
     A job that takes long calls ``pass_time``; the node can stop it meanwhile.
     """

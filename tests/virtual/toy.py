@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from appliance.common.settings import Data
 from appliance.trainer.task import Samples, Task
-from appliance.words.settings import Data
 
 LEAST_SAMPLES = 8
 """Of the first site. Each other one has twice the samples of the one before."""

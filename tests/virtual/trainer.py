@@ -7,24 +7,24 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.clock import Clock
+from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
+from appliance.common.study import Study
 from appliance.config.config import Config
-from appliance.rounds.training import TrainerStatus
-from appliance.site.assignment import Assignment, IdlePolicy, Quality, WorkResult
+from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending
-from appliance.storage.judgements import EvaluationStore
+from appliance.site.work import Assignment, IdlePolicy, Quality, WorkResult
+from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.session import Session, trainer_for
-from appliance.words.clock import Clock
-from appliance.words.errors import ApplianceError, OperatorError, PrivacyError
-from appliance.words.studies import Study
 from tests.virtual.threads import pass_time
 
 BATCHES = 2
 
 
 class VirtualTrainer:
-    """As ``appliance.site.desk.Desk``, with a trainer that is always there.
+    """As ``appliance.site.work_queue.Desk``, with a trainer that is always there.
 
     Attributes:
         after_batch: is called in the thread after each mini-batch; time may pass in it.

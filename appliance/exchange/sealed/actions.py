@@ -2,12 +2,11 @@
 
 from dataclasses import dataclass
 
+from appliance.common.ids import Digest, NodeName, Round, Term
+from appliance.common.model_metadata import Encoding
 from appliance.rounds.actions import AggregatorAction, ExchangeAction
-from appliance.rounds.agenda import RoundPlan
-from appliance.rounds.gathering import CollectorEvent
-from appliance.rounds.giving import SubmitterEvent
-from appliance.words.ids import Digest, NodeName, Round, Term
-from appliance.words.models import Encoding
+from appliance.rounds.exchange import CollectorEvent, SubmitterEvent
+from appliance.rounds.plan import RoundPlan
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.encoding import Encoded
-from appliance.aggregation.numbers import Weights
-from appliance.exchange.envelopes.format import Header
-from appliance.exchange.envelopes.reading import PayloadReader
-from appliance.storage.spool import Spooled
-from appliance.words.errors import RemoteError, StateError
-from appliance.words.parts import Content
+from appliance.aggregation.compression import Encoded
+from appliance.aggregation.lazy_arrays import Weights
+from appliance.common.buffers import Content
+from appliance.common.errors import RemoteError, StateError
+from appliance.crypto.envelope.header import Header
+from appliance.crypto.envelope.stream import PayloadReader
+from appliance.storage.temp_files import Spooled
 
 
 class SealedUpdate:

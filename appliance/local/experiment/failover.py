@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from appliance.local import paper
-from appliance.local.experiment.laboratory import ExperimentRunner
+from appliance.common.ids import NodeName
+from appliance.local import paper_results
+from appliance.local.cluster import LocalCluster, NodeProcess
+from appliance.local.cluster_checks import Safety, leader_of_all, statuses, until
 from appliance.local.experiment.result import Bins, Histogram, ReportTable, Result
+from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.experiment.statistics import Durations
-from appliance.local.processes import LocalCluster, NodeProcess
-from appliance.local.watch import Safety, leader_of_all, statuses, until
-from appliance.words.ids import NodeName
 
 SETTLES_WITHIN_S = 3.0
 """A new leader is killed after a random time up to this one."""
@@ -96,12 +96,12 @@ def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed
         ],
         findings=[
             f"A new leader after {leaders.median:.2f} s (median of {len(kills)} kills; 90 % within "
-            f"{leaders.p90:.2f} s, worst {leaders.worst:.2f} s); paper: {paper.NEW_LEADER_S:.0f} s.",
+            f"{leaders.p90:.2f} s, worst {leaders.worst:.2f} s); paper: {paper_results.NEW_LEADER_S:.0f} s.",
             f"The next global model was committed {models.median:.2f} s after the kill (median; 90 % within "
             f"{models.p90:.2f} s, worst {models.worst:.2f} s).",
             f"Looked for all along: {safe}.",
         ],
-        reached=not problems and leaders.worst < paper.NEW_LEADER_S,
+        reached=not problems and leaders.worst < paper_results.NEW_LEADER_S,
         settings={"data": data, "kills": len(kills), "seed": seed},
         rows=[
             {
@@ -117,7 +117,7 @@ def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed
                 f"Seconds after the kill, {len(kills)} kills",
                 ("until", "least", "median", "90 %", "worst", "paper"),
                 [
-                    _row("a new leader", leaders, f"{paper.NEW_LEADER_S:.0f}"),
+                    _row("a new leader", leaders, f"{paper_results.NEW_LEADER_S:.0f}"),
                     _row("the next committed model", models, ""),
                 ],
             )

@@ -7,17 +7,17 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from appliance.config.cluster import ClusterPlan
-from appliance.local.experiment.laboratory import NODES, ExperimentRunner
+from appliance.common.absence import REASONS
+from appliance.common.ids import NodeName, Round, StudyName
+from appliance.common.settings import Aggregation, Delivery, Rounds, Training
+from appliance.config.cluster_init import ClusterPlan
+from appliance.local.cluster import LocalCluster
+from appliance.local.cluster_checks import fullest, statuses, until
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
-from appliance.local.processes import LocalCluster
-from appliance.local.watch import fullest, statuses, until
+from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, UpdateView
-from appliance.words.ids import NodeName, Round, StudyName
-from appliance.words.requests import SetStudyState
-from appliance.words.settings import Aggregation, Delivery, Rounds, Training
-from appliance.words.sites import REASONS
+from appliance.protocol.requests import SetStudyState
 
 RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 BATCH_SIZE, DIGITS_EPOCHS = 64, 5

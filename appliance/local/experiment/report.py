@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from appliance.common.errors import OperatorError
 from appliance.local.experiment import plots
 from appliance.local.experiment.result import Cell, ReportTable, Result
-from appliance.words.errors import OperatorError
 
 NO_PLOTS = "No plots: matplotlib is not installed. To have them: pip install matplotlib"
 

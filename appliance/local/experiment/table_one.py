@@ -6,17 +6,17 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.config.cluster import ClusterPlan
-from appliance.local import paper
-from appliance.local.experiment.laboratory import NODES, ExperimentRunner
+from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds, Training
+from appliance.config.cluster_init import ClusterPlan
+from appliance.local import paper_results
+from appliance.local.cluster import LocalCluster
+from appliance.local.cluster_checks import statuses, until
+from appliance.local.experiment.pretraining import starting_model
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
-from appliance.local.experiment.starting import starting_model
+from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.local.experiment.statistics import Spread
-from appliance.local.processes import LocalCluster
-from appliance.local.watch import statuses, until
 from appliance.operator.views import LineageEntry, UpdateView
-from appliance.words.ids import NodeName
-from appliance.words.settings import Rounds, Training
 
 WITHIN_S = 300.0
 COMPARABLE = (0.94, 0.95)
@@ -159,7 +159,9 @@ def result_of(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Res
 
 def _as_the_paper(accuracy: Spread, local: Spread, gain: Spread) -> bool:
     """Tell whether all of the paper's values are reached, with the paper's rounding."""
-    aims = round(accuracy.mean, 4) >= paper.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(paper.GAIN, 4)
+    aims = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
+        paper_results.GAIN, 4
+    )
     return aims and COMPARABLE[0] <= local.mean <= COMPARABLE[1]
 
 
@@ -173,7 +175,7 @@ def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[
         "held-out images.",
         f"The starting model: a fresh network is trained by itself on the last of {settings.start_shards} equal parts "
         f"of the training images (Adam, learning rate {start.learning_rate:g}, batches of {start.batch_size}), a round "
-        f"a pass, until it passes {paper.INITIAL_ACCURACY:.2%}. It becomes version 0 of the cluster "
+        f"a pass, until it passes {paper_results.INITIAL_ACCURACY:.2%}. It becomes version 0 of the cluster "
         "(initial).",
         f"Then one round of {NODES} node processes: each trains on {images:,} images of its own, none of them the "
         f"starting model's, for {training.epochs} epochs (Adam, learning rate {training.learning_rate:g}, batches of "
@@ -192,9 +194,9 @@ def _findings(accuracy: Spread, local: Spread, gain: Spread, *, is_mnist: bool) 
     seeds = f"mean of {accuracy.count} seed{'s' if accuracy.count > 1 else ''}"
     findings = [
         f"The aggregated model has {accuracy.mean:.2%} ({seeds}, from {accuracy.least:.2%} to {accuracy.most:.2%}); "
-        f"paper: {paper.AGGREGATED_ACCURACY:.2%}.",
+        f"paper: {paper_results.AGGREGATED_ACCURACY:.2%}.",
         f"That is {_points(gain.mean)} points more than its participants have in the mean ({local.mean:.2%}); paper: "
-        f"{_points(paper.GAIN)} points, at {paper.PARTICIPANTS_MEAN:.2%}.",
+        f"{_points(paper_results.GAIN)} points, at {paper_results.PARTICIPANTS_MEAN:.2%}.",
     ]
     if not is_mnist:
         return [*findings, "These are the embedded digits, not MNIST: compare the shape, not the figures."]
@@ -229,7 +231,7 @@ def _table(runs: Sequence[Run]) -> ReportTable:
             f"{theirs:.2%}",
             "",
         )
-        for name, theirs in zip(names, paper.PARTICIPANTS, strict=True)
+        for name, theirs in zip(names, paper_results.PARTICIPANTS, strict=True)
     ]
     gain = Spread.of([run.gain for run in runs])
     return ReportTable(
@@ -240,25 +242,25 @@ def _table(runs: Sequence[Run]) -> ReportTable:
                 "initial global model",
                 [run.start.accuracy for run in runs],
                 [run.start.loss for run in runs],
-                f"{paper.INITIAL_ACCURACY:.2%}",
-                f"{paper.INITIAL_LOSS}",
+                f"{paper_results.INITIAL_ACCURACY:.2%}",
+                f"{paper_results.INITIAL_LOSS}",
             ),
             *participants,
             row(
                 "participants, mean",
                 [run.accuracy for run in runs],
                 [run.loss for run in runs],
-                f"{paper.PARTICIPANTS_MEAN:.2%}",
+                f"{paper_results.PARTICIPANTS_MEAN:.2%}",
                 "",
             ),
             row(
                 "aggregated",
                 [run.aggregated.accuracy for run in runs],
                 [run.aggregated.loss for run in runs],
-                f"{paper.AGGREGATED_ACCURACY:.2%}",
-                f"{paper.AGGREGATED_LOSS}",
+                f"{paper_results.AGGREGATED_ACCURACY:.2%}",
+                f"{paper_results.AGGREGATED_LOSS}",
             ),
-            ("gain, points", _points(gain.mean), _points(gain.deviation), "", "", _points(paper.GAIN), ""),
+            ("gain, points", _points(gain.mean), _points(gain.deviation), "", "", _points(paper_results.GAIN), ""),
         ],
     )
 
@@ -272,9 +274,9 @@ def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
     seeds = [run.seed for run in runs]
     each = [(run.seed, update.accuracy) for run in runs for update in run.updates.values()]
     references = {
-        "paper: initial": 100 * paper.INITIAL_ACCURACY,
-        "paper: participants, mean": 100 * paper.PARTICIPANTS_MEAN,
-        "paper: aggregated": 100 * paper.AGGREGATED_ACCURACY,
+        "paper: initial": 100 * paper_results.INITIAL_ACCURACY,
+        "paper: participants, mean": 100 * paper_results.PARTICIPANTS_MEAN,
+        "paper: aggregated": 100 * paper_results.AGGREGATED_ACCURACY,
     }
     return Chart(
         name="table1",

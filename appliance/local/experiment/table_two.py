@@ -6,13 +6,13 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from appliance.local.experiment.laboratory import ExperimentRunner
+from appliance.common.ids import NodeName
+from appliance.local.cluster import NodeProcess
+from appliance.local.cluster_checks import elections, leader_of_all, until
 from appliance.local.experiment.result import ReportTable, Result
-from appliance.local.processes import NodeProcess
+from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.timeline import LETTERS, Row, Timeline
-from appliance.local.watch import elections, leader_of_all, until
 from appliance.operator.client import NodeApi
-from appliance.words.ids import NodeName
 
 START, ELECTION, RESIGNATION, RE_ELECTION = "start", "election", "resignation", "re-election"
 LEADER, CANDIDATE = LETTERS["leader"], LETTERS["candidate"]

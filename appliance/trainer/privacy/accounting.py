@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from appliance.words.studies import Study
+from appliance.common.study import Study
 
 SIZES, COLUMNS, JUDGING = 0.01, 0.04, 0.1
 """Shares of a budget, as parts of 1 / noise^2: for how many rows there are, for a table's columns, and for how good the

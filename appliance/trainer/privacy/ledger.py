@@ -14,12 +14,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from appliance.common.errors import PrivacyError, StateError
+from appliance.common.ids import DataName, Digest, StudyName
+from appliance.common.study import Study
 from appliance.storage.files import open_folder, read_if_there, write_atomically
 from appliance.trainer.privacy.accounting import SIZES, PrivacyPlan, PrivacySpent, epsilon_of, plan_of, whole_noise
-from appliance.trainer.privacy.randomness import SecureRandom
-from appliance.words.errors import PrivacyError, StateError
-from appliance.words.ids import DataName, Digest, StudyName
-from appliance.words.studies import Study
+from appliance.trainer.privacy.secure_random import SecureRandom
 
 _NOTHING = 1e-12
 """A smaller share of a budget is a rounding error."""

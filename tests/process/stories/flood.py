@@ -17,12 +17,13 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.settings import Member
 from appliance.config.config import Config, load
-from appliance.exchange.envelopes.format import KEY_ID_BYTES, SALT_BYTES, EnvelopeKind, Header, format_header
-from appliance.mesh import frames
-from appliance.mesh.label import MessageHeaders, label_of
-from appliance.mesh.pki.identity import LANE, NodeIdentity
-from appliance.words.messages import (
+from appliance.crypto.envelope.header import KEY_ID_BYTES, SALT_BYTES, EnvelopeKind, Header, format_header
+from appliance.mesh import stream
+from appliance.mesh.headers import MessageHeaders, label_of
+from appliance.pki.identity import LANE, NodeIdentity
+from appliance.protocol.messages import (
     EnvelopeMessage,
     ForwardedRequest,
     MeshMessage,
@@ -33,9 +34,8 @@ from appliance.words.messages import (
     SignedStatement,
     encode,
 )
-from appliance.words.protocol import PROTOCOL
-from appliance.words.requests import SetApproval
-from appliance.words.settings import Member
+from appliance.protocol.requests import SetApproval
+from appliance.protocol.versioning import PROTOCOL
 
 OUTSIDER = "127.0.0.66"
 INSIDER = "127.0.0.77"
@@ -139,11 +139,11 @@ class Attacker:
     async def _lanes(self) -> None:
         """Messages for consensus, as many as the node takes."""
         async with self._connection(INSIDER, self._lane_tls) as (_, writer):
-            hello = frames.Hello(PROTOCOL, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name)
-            writer.write(frames.frame(frames.FrameKind.HELLO, msgspec.msgpack.encode(hello)))
+            hello = stream.Hello(PROTOCOL, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name)
+            writer.write(stream.frame(stream.FrameKind.HELLO, msgspec.msgpack.encode(hello)))
             with contextlib.suppress(OSError):  # it is refused
                 while not writer.is_closing():
-                    writer.write(100 * frames.frame(frames.FrameKind.CONSENSUS, secrets.token_bytes(100)))
+                    writer.write(100 * stream.frame(stream.FrameKind.CONSENSUS, secrets.token_bytes(100)))
                     await writer.drain()
                     # On a TLS connection that was cut, ``drain`` returns at once: no other attack would get its turn.
                     await asyncio.sleep(0)

@@ -15,11 +15,11 @@ import msgspec
 import pytest
 import yaml
 
-from appliance.operator.advice import advised
+from appliance.common.absence import REFUSED
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Member
+from appliance.operator.diagnostics import advised
 from appliance.operator.views import CertificateView, JudgedView, MembersView, SiteView
-from appliance.words.models import Metrics
-from appliance.words.settings import Member
-from appliance.words.sites import REFUSED
 from tests.browser.scenes import machine, study
 from tests.ports import free_ports
 from tests.unit.operator.fake import STATUS, FakeNode, served

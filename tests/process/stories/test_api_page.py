@@ -10,11 +10,11 @@ from pathlib import Path
 
 from aiohttp import web
 
-from appliance.operator.acting import acting
-from appliance.operator.reading import reading
-from appliance.operator.subject import BackendSlot
-from appliance.words.requests import SetStudyState
-from appliance.words.settings import Rounds
+from appliance.common.settings import Rounds
+from appliance.operator.admin_routes import acting
+from appliance.operator.backend import BackendSlot
+from appliance.operator.read_routes import reading
+from appliance.protocol.requests import SetStudyState
 from tests.process.cluster import NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.test_cluster import LINEAGE_KEYS, STATUS_KEYS

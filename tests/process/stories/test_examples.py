@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from appliance.config.cluster import ClusterPlan, create_cluster, privacy_for
-from appliance.local.demo.plans import PAPERS
-from appliance.local.processes import NodeProcess
-from appliance.local.watch import until
+from appliance.common.settings import Privacy, Rounds
+from appliance.config.cluster_init import ClusterPlan, create_cluster, privacy_for
+from appliance.local.cluster import NodeProcess
+from appliance.local.cluster_checks import until
+from appliance.local.demo.scenario import PAPERS
 from appliance.operator.views import Status
 from appliance.site.client import SOCKET
-from appliance.words.settings import Privacy, Rounds
 from tests.ports import free_ports
 from tests.process.cluster import PORTS_PER_NODE, cli, plan
 from tests.process.conftest import MakeCluster

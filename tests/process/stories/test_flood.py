@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.words.settings import Rounds
+from appliance.common.settings import Rounds
 from tests.process.cluster import TIME_LENGTH, NodeProcess, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until

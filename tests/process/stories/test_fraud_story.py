@@ -5,18 +5,18 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from appliance.aggregation.coarse import coarse
-from appliance.local.fraud import payments, story
+from appliance.aggregation.count_rounding import coarse
+from appliance.local.fraud import payments, scenario
 
 
 def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payments, "PAYMENTS", 4000)
     monkeypatch.setattr(payments, "TESTED", 1000)
-    monkeypatch.setattr(story, "ROUNDS", 3)
-    monkeypatch.setattr(story, "KILLED_IN", (2,))
-    banks = story.write_files(tmp_path / "payments", seed=1)
+    monkeypatch.setattr(scenario, "ROUNDS", 3)
+    monkeypatch.setattr(scenario, "KILLED_IN", (2,))
+    banks = scenario.write_files(tmp_path / "payments", seed=1)
     said: list[str] = []
-    lineage = story.learn_together(tmp_path / "cluster", banks, said.append)
+    lineage = scenario.learn_together(tmp_path / "cluster", banks, said.append)
     assert [entry.version for entry in lineage] == [0, 1, 2, 3, 4], (
         "the first model, what the columns are like, 3 rounds"
     )
@@ -26,10 +26,10 @@ def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch
     assert sum("kill -9" in line for line in said) == 1
     assert lineage[-1].term > lineage[1].term
 
-    alone, pooled = story.compare(tmp_path / "payments", banks)
+    alone, pooled = scenario.compare(tmp_path / "payments", banks)
     console = Console(width=80)
     with console.capture() as shown:
-        console.print(story.table(alone, 0.5, pooled))
+        console.print(scenario.table(alone, 0.5, pooled))
     text = shown.get()
     assert "bank 5 alone" in text
     assert max(map(len, text.splitlines())) <= 80

@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from appliance.site.assignment import WorkOrder
-from appliance.words.studies import Study
-from tests.unit.site.running import Node
+from appliance.common.study import Study
+from appliance.site.work import WorkOrder
+from tests.unit.site.server import Node
 
 ROOT = Path(__file__).parents[3]
 CLIENT = "packaging/client"

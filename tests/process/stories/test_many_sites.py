@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.words.settings import Privacy, Rounds
+from appliance.common.settings import Privacy, Rounds
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
 

@@ -11,7 +11,7 @@ import pytest
 from appliance import __version__
 from appliance.operator.client import NodeApi
 from tests.ports import free_ports
-from tests.process.stories.upgrading import KEPT, STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study
+from tests.process.stories.release_nodes import KEPT, STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study
 from tests.process.waiting import until
 from tests.releases.released import ROOT, has_code, unpack_code
 

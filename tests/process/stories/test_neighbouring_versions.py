@@ -14,11 +14,11 @@ import msgspec
 import pytest
 
 from appliance import __version__
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.settings import Rounds
 from appliance.config.study_file import render_study
-from appliance.words.ids import NodeName, StudyName
-from appliance.words.protocol import PROTOCOL
-from appliance.words.requests import Finalize, SetStudyState
-from appliance.words.settings import Rounds
+from appliance.protocol.requests import Finalize, SetStudyState
+from appliance.protocol.versioning import PROTOCOL
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
@@ -27,21 +27,21 @@ ROOT = Path(__file__).parents[3]
 NEXT = "99.0.0"
 ADDITIONS = {
     "__init__.py": {f'__version__ = "{__version__}"': f'__version__ = "{NEXT}"'},
-    "words/protocol.py": {
+    "protocol/versioning.py": {
         f"\nPROTOCOL = {PROTOCOL}\n": f"\nPROTOCOL = {PROTOCOL + 1}\n",
         "\nT = ": '\nNEW |= {"training.xyz": PROTOCOL, "Participation.xyz": PROTOCOL}\nT = ',
     },
-    "words/settings.py": {
+    "common/settings.py": {
         "    proximal: NonNegative = 0.0\n": "    proximal: NonNegative = 0.0\n    xyz: int | UnsetType = UNSET\n"
     },
-    "words/messages.py": {
+    "protocol/messages.py": {
         "from msgspec import Meta,": "from msgspec import UNSET, UnsetType, Meta,",
         "    absence: Absence | None = None\n": (
             "    absence: Absence | None = None\n    xyz: str | UnsetType = UNSET\n"
         ),
     },
     "rounds/participant.py": {"opening.round, absence)": 'opening.round, absence, xyz="new")'},
-    "node/conductor.py": {
+    "node/dispatcher.py": {
         "            case Stored() | Participation() | Finished():\n": (
             "            case Stored() | Participation() | Finished():\n"
             '                if getattr(message, "xyz", None):\n'

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 import appliance
 from appliance.cli.main import main
-from appliance.words.settings import Data, ExchangeName, Rounds, TaskSettings
-from appliance.words.sites import REASONS
-from tests.planted import found_in
+from appliance.common.absence import REASONS
+from appliance.common.settings import Data, ExchangeName, Rounds, TaskSettings
+from tests.canary_search import found_in
 from tests.process.cluster import NodeProcess, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
@@ -63,7 +63,7 @@ def test_no_planted_value_is_in_anything_written_for_others(
     )
     *healthy, failing = cluster.nodes.values()
     for node in cluster.nodes.values():
-        node.module = "tests.process.recorded_node"
+        node.module = "tests.process.message_recording_node"
     cluster.start()
     cluster.wait_first_model(within_s=300)
 

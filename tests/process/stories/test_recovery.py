@@ -8,8 +8,8 @@ import subprocess
 import msgspec
 import pytest
 
-from appliance.words.ids import NodeName
-from appliance.words.settings import ExchangeName, Models, Rounds, StudiesSettings
+from appliance.common.ids import NodeName
+from appliance.common.settings import ExchangeName, Models, Rounds, StudiesSettings
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.stories.machines import EACH, blocks

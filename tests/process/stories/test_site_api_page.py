@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from appliance.site.assignment import WorkKind, WorkOrder
-from appliance.words.studies import Study
-from tests.unit.site.running import Node
+from appliance.common.study import Study
+from appliance.site.work import WorkKind, WorkOrder
+from tests.unit.site.server import Node
 
 PAGE = (Path(__file__).parents[3] / "docs" / "site-api.md").read_text(encoding="utf-8")
 WEIGHTS = {"weight": np.ones((3, 4), np.float32)}

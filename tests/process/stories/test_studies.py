@@ -8,11 +8,11 @@ from itertools import pairwise
 import msgspec
 import pytest
 
+from appliance.common.absence import REASONS
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.settings import ExchangeName, Rounds, StudiesSettings, Training
+from appliance.common.study import Study
 from appliance.operator.views import StudyView
-from appliance.words.ids import NodeName, StudyName
-from appliance.words.settings import ExchangeName, Rounds, StudiesSettings, Training
-from appliance.words.sites import REASONS
-from appliance.words.studies import Study
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import pass_time, until

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from appliance import __version__
-from appliance.words.ids import NodeName
+from appliance.common.ids import NodeName
 from tests.ports import free_ports
-from tests.process.stories.upgrading import STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study, started
+from tests.process.stories.release_nodes import STUDY, WITHIN_S, Node, at_all, prepare_site, said, start_study, started
 from tests.process.waiting import until
 from tests.releases.released import ROOT, has_code, unpack_code
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from appliance.common.settings import Data
 from appliance.trainer.task import Samples, Task
-from appliance.words.settings import Data
 
 
 def _fork() -> None:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from appliance.raft.chain import BEGINNING
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.membership import Membership, membership_of
 from appliance.raft.messages import End, Entry, Index, LogPoint
 from appliance.raft.ready import Ready

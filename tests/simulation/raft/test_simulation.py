@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
+from appliance.common.ids import NodeName
+from appliance.common.settings import Consensus
 from appliance.raft.messages import AppendEntries, RaftMessage, RequestVote, batch
-from appliance.words.ids import NodeName
-from appliance.words.settings import Consensus
-from tests.simulation.raft import chaos, liars
+from tests.simulation.raft import byzantine, chaos
 from tests.simulation.raft.timing import failover
 from tests.simulation.raft.world import Faults, World
 
@@ -29,7 +29,7 @@ def test_histories_hold(group: int) -> None:
 @pytest.mark.parametrize(("size", "lying"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
 def test_nobody_is_harmed_by_members_that_lie(size: int, lying: int) -> None:
     seeds = SEEDS * 2 // size**2  # larger clusters take longer
-    print(liars.run_many(range(seeds), size, lying))
+    print(byzantine.run_many(range(seeds), size, lying))
 
 
 @pytest.mark.parametrize(

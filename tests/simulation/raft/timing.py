@@ -8,8 +8,8 @@ import math
 import statistics
 from dataclasses import dataclass
 
+from appliance.common.settings import Consensus
 from appliance.raft.ready import Role
-from appliance.words.settings import Consensus
 from tests.simulation.raft.world import Faults, World
 
 SECONDS_AN_HOUR = 3600.0

@@ -4,10 +4,10 @@ import numpy as np
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from appliance.aggregation.encoding import check
-from appliance.aggregation.numbers import Weights, in_memory, parts
-from appliance.aggregation.tensors import Arrays, count_of
-from appliance.words.models import Encoding, ModelLayout, TensorLayout
+from appliance.aggregation.compression import check
+from appliance.aggregation.lazy_arrays import Weights, in_memory, parts
+from appliance.aggregation.serialization import Arrays, count_of
+from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
 
 SMALL: ModelLayout = (
     TensorLayout("a.bias", "F32", (3,)),

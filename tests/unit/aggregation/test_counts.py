@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from sklearn.metrics import average_precision_score, f1_score, log_loss, roc_auc_score
 
 from appliance.aggregation.counts import MOST_CASES, MOST_LOSS, Counts, encoded_length
-from appliance.words.errors import RemoteError
-from appliance.words.models import Metrics
+from appliance.common.errors import RemoteError
+from appliance.common.model_metadata import Metrics
 
 SITES = 5
 Cases = tuple[NDArray[np.float32], NDArray[np.int64]]

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.tensors import Arrays, serialise
-from appliance.words.models import TensorLayout
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Arrays, serialise
+from appliance.common.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 
 WEIGHTS = st.floats(-100, 100, width=32).filter(lambda x: x == 0 or abs(x) > 1e-10)

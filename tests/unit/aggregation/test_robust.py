@@ -8,11 +8,11 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.strategies import strategy_for
-from appliance.aggregation.tensors import Arrays
-from appliance.words.models import MOST_SAMPLES, ModelLayout, TensorLayout
-from appliance.words.settings import Aggregation
+from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Arrays
+from appliance.common.model_metadata import MOST_SAMPLES, ModelLayout, TensorLayout
+from appliance.common.settings import Aggregation
 from tests.unit.aggregation.layouts import drawn, models
 from tests.unit.aggregation.test_strategies import FINITE, ROBUST, Updates, result
 

@@ -8,14 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.state import parse_model, serialise_model
-from appliance.aggregation.strategies import strategy_for
+from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Arrays, parse_model, serialise, serialise_model
 from appliance.aggregation.strategy import Strategy
-from appliance.aggregation.tensors import Arrays, serialise
-from appliance.aggregation.validation import check_samples, is_finite, parse_update
-from appliance.words.models import MOST_SAMPLES, TensorLayout
-from appliance.words.settings import SERVER_OPTIMIZERS, Aggregation
+from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
+from appliance.common.model_metadata import MOST_SAMPLES, TensorLayout
+from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 
 NAMES = get_args(next(iter(Aggregation.__annotations__.values())))

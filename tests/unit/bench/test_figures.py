@@ -3,12 +3,12 @@
 import pytest
 
 from bench import scaling
-from bench.alone import Usage
-from bench.fit import exponent
+from bench.isolation import Usage
 from bench.peers.contender import Model
 from bench.peers.figures import figures, seconds_of_rounds, seconds_to
 from bench.peers.measure import Recovery, Samples
 from bench.peers.table import Entry, recovery, table
+from bench.power_law import exponent
 
 
 def models(*seconds: float, accuracies: tuple[float, ...] = ()) -> tuple[Model, ...]:

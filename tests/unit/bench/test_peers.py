@@ -5,7 +5,7 @@ from typing import cast
 
 import pytest
 
-from appliance.local.processes import LocalCluster
+from appliance.local.cluster import LocalCluster
 from appliance.operator.views import LineageEntry
 from bench.peers.figures import figures
 from bench.peers.measure import Samples, wait_until_judged

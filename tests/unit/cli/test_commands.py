@@ -15,17 +15,17 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from appliance import __version__
-from appliance.cli.logs import PriorityFormatter
+from appliance.cli.log_setup import PriorityFormatter
 from appliance.cli.main import main
 from appliance.cli.status import render
-from appliance.config.cluster import ClusterPlan, create_cluster
-from appliance.http.listening import served as served_routes
-from appliance.http.listening import unix_listener
-from appliance.operator.advice import advised
-from appliance.operator.durations import duration
+from appliance.common.settings import Member
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.http.server import served as served_routes
+from appliance.http.server import unix_listener
+from appliance.operator.diagnostics import advised
+from appliance.operator.formatting import duration
 from appliance.operator.views import MembersView, Status, WaitingView
-from appliance.words.requests import RemoveMember, Request
-from appliance.words.settings import Member
+from appliance.protocol.requests import RemoveMember, Request
 from tests.browser.scenes import SCENES
 from tests.ports import free_ports
 from tests.unit.operator.fake import ALONE, STATUS, FakeNode, served

@@ -10,12 +10,12 @@ import safetensors.numpy
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
+from appliance.common.ids import digest_of
+from appliance.common.settings import Data, TaskSettings
+from appliance.common.study import Study
 from appliance.config import template
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.words.ids import digest_of
-from appliance.words.settings import Data, TaskSettings
-from appliance.words.studies import Study
 from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
 from tests.unit.operator.fake import FakeNode, served

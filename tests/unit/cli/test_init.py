@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.ids import digest_of
+from appliance.common.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import load_study
 from appliance.config.template import render
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.words.ids import digest_of
-from appliance.words.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.pki.identity import NodeIdentity
 
 
 def _init(*arguments: object) -> Result:
@@ -143,7 +143,7 @@ def test_a_disk_that_refuses_is_one_sentence_and_leaves_nothing(
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("appliance.config.cluster.os.rename", refuse)
+    monkeypatch.setattr("appliance.config.cluster_init.os.rename", refuse)
     result = _init(tmp_path / "c")
     assert (result.exit_code, result.stderr.count("\n")) == (1, 1)
     assert "No space left" in result.stderr

@@ -16,19 +16,19 @@ from click.testing import CliRunner, Result
 from torch import nn
 
 from appliance.cli.main import main
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.ids import Version, digest_of
+from appliance.common.settings import Data, TaskSettings, Training
+from appliance.common.study import Study
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.operator.views import LineageEntry
 from appliance.trainer import datasets
-from appliance.trainer.images import AnnTask
-from appliance.trainer.network import Network
-from appliance.trainer.own.answer import EnsembleWeights
-from appliance.trainer.own.folder import LocalModelRecord, LocalModelStore
-from appliance.trainer.tables import columns
-from appliance.trainer.tables import task as tabular
+from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
+from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.tabular import feature_encoder
+from appliance.trainer.tabular import task as tabular
 from appliance.trainer.trainer import Trainer
-from appliance.words.ids import Version, digest_of
-from appliance.words.settings import Data, TaskSettings, Training
-from appliance.words.studies import Study
 from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
 from tests.unit.operator.fake import FakeNode, served
@@ -184,7 +184,7 @@ async def test_a_program_for_serving_says_what_the_network_says(
 def loans(fake: FakeNode) -> FakeNode:
     """A node whose version 1 says that whoever earns more than nothing repays."""
     options: dict[str, object] = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "hidden": []}
-    task = tabular.network_of(columns.parse(options))
+    task = tabular.network_of(feature_encoder.parse(options))
     task.load_state_dict(
         {"0.pooled": torch.zeros(4, 2), "1.weight": torch.tensor([[0.0] * 3, [9.0, 0, 0]]), "1.bias": torch.zeros(2)}
     )
@@ -216,7 +216,7 @@ async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: Fak
 def own(folder: Path, loans: FakeNode) -> LocalModelRecord:
     """What this site has of its own: a model which says the contrary, and counts for nine tenths."""
     study = loans.details[0].study
-    network = tabular.network_of(columns.parse(study.task.options))
+    network = tabular.network_of(feature_encoder.parse(study.task.options))
     network.load_state_dict(
         {"0.pooled": torch.zeros(4, 2), "1.weight": torch.tensor([[9.0, 0, 0], [0.0] * 3]), "1.bias": torch.zeros(2)}
     )
@@ -265,7 +265,7 @@ async def test_a_program_that_answers_as_this_site_does(
 
 async def test_amounts_are_predicted_with_their_total(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
     options: dict[str, object] = {"label": "cost", "numbers": ["days"], "hidden": []}
-    task = tabular.network_of(columns.parse(options))
+    task = tabular.network_of(feature_encoder.parse(options))
     known = torch.tensor([[9.0, 9, 9], [0, 0, 0], [0, 0, 1000], [1, 1, 100]])
     weight = torch.tensor([[1.0, 0, 0], [0, 0, 0], [2.0, 0, 0]])
     task.load_state_dict({"encoder.pooled": known, "layers.0.weight": weight, "layers.0.bias": torch.zeros(3)})

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 
 
 class Ended:
@@ -38,7 +38,7 @@ def test_the_trainer_is_a_matter_of_choice(
         started.append(command[command.index("appliance.cli.main") + 1])
         return Ended()
 
-    monkeypatch.setattr("appliance.local.processes.subprocess.Popen", start)
+    monkeypatch.setattr("appliance.local.cluster.subprocess.Popen", start)
     ran = CliRunner().invoke(main, ["run", "--all", str(tmp_path / "c"), *options])
     assert (ran.exit_code, ran.output) == (0, "")
     assert started == ["run", "run"] + ["trainer"] * trainers

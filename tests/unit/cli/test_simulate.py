@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from click.testing import CliRunner, Result
 
-from appliance.aggregation.state import network_in, parse_model
+from appliance.aggregation.serialization import network_in, parse_model
 from appliance.cli.main import main
+from appliance.common.settings import Aggregation, Data, TaskSettings, Training
+from appliance.common.study import Study
 from appliance.local.simulation import Simulation
-from appliance.words.settings import Aggregation, Data, TaskSettings, Training
-from appliance.words.studies import Study
 
 OPTIONS: dict[str, object] = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income", "debt"], "hidden": [8]}
 LOANS = Study("loans", task=TaskSettings("tabular", "table", options=OPTIONS), training=Training(learning_rate=0.02))

@@ -8,18 +8,18 @@ import pytest
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
+from appliance.common.errors import OperatorError
+from appliance.common.ids import digest_of, short
+from appliance.common.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
+from appliance.common.study import Study
 from appliance.config import template
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.operator.views import StudyDetails
+from appliance.protocol.requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import FOLDER, Approvals
-from appliance.trainer.code import code_digest
-from appliance.words.errors import OperatorError
-from appliance.words.ids import digest_of, short
-from appliance.words.requests import SetApproval, SetStudyState
-from appliance.words.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
-from appliance.words.studies import Study
+from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.operator.entries import LOANS, details
 from tests.unit.operator.fake import FakeNode, served

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.common.settings import Data, StudiesSettings
 from appliance.config.config import Config, load
-from appliance.words.errors import ConfigurationError, OperatorError
-from appliance.words.settings import Data, StudiesSettings
 
 WHOLE = """\
 node = "node1"

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.settings import Machine
 from appliance.config.config import Config, load
 from appliance.config.reload import LIVE, reloaded
-from appliance.words.settings import Machine
 from tests.unit.config.test_config import WHOLE
 
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as some
 
+from appliance.common.errors import ConfigurationError
+from appliance.common.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
+from appliance.common.study import FirstModel, Study, problem_of, problem_with_first
 from appliance.config.study_file import load_study, load_with_notice, parse_study, read_initial, render_study
-from appliance.words.errors import ConfigurationError
-from appliance.words.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
-from appliance.words.studies import FirstModel, Study, problem_of, problem_with_first
 
 OPTIONS = "task.options: must hold texts, numbers, true, false, and lists and tables of them, 8 in one another at most"
 

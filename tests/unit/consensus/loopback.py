@@ -7,11 +7,14 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.clock import system_clock
+from appliance.common.ids import LAST_TERM, NodeName, Term
+from appliance.common.settings import Cluster, Consensus, Member
 from appliance.consensus.driver import COMPACT_AFTER, ConsensusDriver
-from appliance.consensus.signatures import Signatures
-from appliance.raft.chain import BEGINNING
-from appliance.raft.contradictions import Equivocation
-from appliance.raft.durable import VoterHistory
+from appliance.consensus.interfaces import Signatures
+from appliance.raft.fault_detection import Equivocation
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.membership import Membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -23,16 +26,12 @@ from appliance.raft.messages import (
     Vote,
     encode,
 )
-from appliance.raft.proof import content_of
-from appliance.raft.ready import Role
-from appliance.raft.stretch import CertifiedEntries
-from appliance.words.clock import system_clock
-from appliance.words.ids import LAST_TERM, NodeName, Term
-from appliance.words.settings import Cluster, Consensus, Member
-from tests.plain_lanes import PlainLanes
+from appliance.raft.quorum_certificates import content_of
+from appliance.raft.ready import CertifiedEntries, Role
 from tests.ports import free_ports
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.bench import waiting_for
+from tests.udp_transport import PlainLanes
+from tests.unit.raft.harness import waiting_for
 
 PATIENT = Consensus(election_timeout_s=1.5)
 """All nodes share one process. With the default, a busy machine would cause elections that no test asked for."""
@@ -53,7 +52,7 @@ async def until(condition: Callable[[], bool], bound: float = 20.0) -> None:
 
 
 class BareKeys(VirtualKeys):
-    """Keys that need no certificates. Implements ``appliance.consensus.signatures.Signatures``."""
+    """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signatures``."""
 
     unsure = False
 

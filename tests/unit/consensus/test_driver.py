@@ -11,13 +11,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.consensus.liveness import PAUSES_UP, PING_AFTER
-from appliance.raft.chain import BEGINNING
+from appliance.common.errors import ApplianceError, StateError
+from appliance.common.ids import NodeName
+from appliance.consensus.peers import PAUSES_UP, PING_AFTER
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.messages import AppendEntries, Entry, encode
 from appliance.raft.ready import Role
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import ApplianceError, StateError
-from appliance.words.ids import NodeName
+from appliance.storage.wal import ConsensusLog
 from tests.unit.consensus.loopback import PATIENT, BareKeys, Loopback, Node, claims_to_lead, free_cluster, until
 
 pytestmark = pytest.mark.timeout(60)

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from appliance.consensus.partners import FAREWELL_S, PeerAddresses
-from appliance.consensus.places import members_of, membership_of
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Cluster, Member
+from appliance.consensus.addresses import members_of, membership_of
+from appliance.consensus.peers import FAREWELL_S, PeerAddresses
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import Monotonic
-from appliance.words.settings import Cluster, Member
-from tests.plain_lanes import PlainLanes
+from appliance.storage.wal import ConsensusLog
+from tests.udp_transport import PlainLanes
 from tests.unit.consensus.loopback import Loopback, Node, free_cluster, until
 
 pytestmark = pytest.mark.timeout(60)

@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from appliance.mesh.pki.authority import Authority
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.pki.signatures import _MOST, ConsensusSigner
-from appliance.mesh.pki.trust import TrustStore
-from appliance.words.errors import RemoteError, StateError
-from appliance.words.ids import NodeName
+from appliance.common.errors import RemoteError, StateError
+from appliance.common.ids import NodeName
+from appliance.pki.authority import Authority
+from appliance.pki.consensus_signer import _MOST, ConsensusSigner
+from appliance.pki.identity import NodeIdentity
+from appliance.pki.trust_store import TrustStore, revoke
 from tests.unit.consensus.loopback import Node, free_cluster, until
-from tests.unit.mesh.pki.identities import write_identity
+from tests.unit.pki.identities import write_identity
 
 LONG_AGO = datetime.now(UTC) - timedelta(days=900)
 """A certificate of that day is expired."""

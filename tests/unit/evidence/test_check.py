@@ -20,18 +20,18 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from appliance.cli.main import main
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import Privacy
+from appliance.common.study import FirstModel, Study
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.evidence.check import Root, WrongError, check
-from appliance.mesh.pki.authority import NODE_LIFETIME, Authority, certificate_pem, new_key
-from appliance.mesh.pki.revocations import revoke
 from appliance.operator.client import NodeApi
+from appliance.pki.authority import NODE_LIFETIME, Authority, certificate_pem, new_key
+from appliance.pki.trust_store import revoke
+from appliance.protocol.requests import Change, SetApproval, SetStudyState, SignedRequest, SiteRequest, StartStudy
 from appliance.raft.membership import Membership, of
 from appliance.raft.messages import LogPoint, Vote
-from appliance.raft.proof import content_of
-from appliance.words.models import GlobalModel
-from appliance.words.requests import Change, SetApproval, SetStudyState, SignedRequest, SiteRequest, StartStudy
-from appliance.words.settings import Privacy
-from appliance.words.studies import FirstModel, Study
+from appliance.raft.quorum_certificates import content_of
 from tests.releases.stored import HERE
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode

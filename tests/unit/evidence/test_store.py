@@ -7,16 +7,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from appliance.common.errors import DiskFullError
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import GlobalModel
 from appliance.evidence import store
 from appliance.evidence.store import EvidenceStore
-from appliance.raft.chain import BEGINNING, following
-from appliance.raft.durable import VoterHistory
+from appliance.raft.hard_state import VoterHistory
+from appliance.raft.hash_chain import BEGINNING, following
 from appliance.raft.membership import of
 from appliance.raft.messages import Entry, QuorumCertificate, Vote
-from appliance.raft.stretch import CertifiedEntries
-from appliance.words.errors import DiskFullError
-from appliance.words.ids import digest_of
-from appliance.words.models import GlobalModel
+from appliance.raft.ready import CertifiedEntries
 
 ROLL = VoterHistory(of("abc"))
 

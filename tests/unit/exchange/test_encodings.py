@@ -9,20 +9,20 @@ import msgspec
 import numpy as np
 import pytest
 
-from appliance.aggregation.tensors import Array, parse, serialise
-from appliance.exchange.participant import OpenedReceipt
-from appliance.exchange.ports import KeyPool
+from appliance.aggregation.serialization import Array, parse, serialise
+from appliance.common.errors import ApplianceError, StateError
+from appliance.common.model_metadata import Encoding, TensorLayout
+from appliance.common.settings import Aggregation, Delivery
+from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.participant_jobs import OpenedReceipt
 from appliance.exchange.sealed.actions import OpenedUpdate
-from appliance.rounds.giving import FinishedUpdate
-from appliance.storage import checked, files, models
-from appliance.storage.checked import Absent
+from appliance.protocol.messages import EnvelopeMessage
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.storage import checksummed, files, models
+from appliance.storage.checksummed import Absent
 from appliance.storage.models import PendingUpdate, Residual
-from appliance.words.errors import ApplianceError, StateError
-from appliance.words.messages import EnvelopeMessage
-from appliance.words.models import Encoding, TensorLayout
-from appliance.words.settings import Aggregation, Delivery
 from tests.unit.aggregation.layouts import whole
-from tests.unit.exchange.test_work import Pair, changed, commit
+from tests.unit.exchange.test_jobs import Pair, changed, commit
 
 
 def sent(pair: Pair, update: FinishedUpdate) -> dict[str, Array]:
@@ -160,7 +160,11 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
         int8.participant.forget(update.update_id, int8.announcement.key_id)
 
     with monkeypatch.context() as patched:
-        for module, name in ((checked, "write_atomically"), (models, "replace_durably"), (models, "remove_durably")):
+        for module, name in (
+            (checksummed, "write_atomically"),
+            (models, "replace_durably"),
+            (models, "remove_durably"),
+        ):
             patched.setattr(module, name, dying(getattr(files, name)))
         with pytest.raises(KeyboardInterrupt):
             live_on()
@@ -215,7 +219,7 @@ def test_a_disk_that_takes_no_residual_costs_no_update(
 
     update = step(int8)
     with monkeypatch.context() as patched:
-        patched.setattr(checked, "write_atomically", full)
+        patched.setattr(checksummed, "write_atomically", full)
         sent(int8, update)
     assert "what the update lost by its encoding can't be kept: can't write: the disk is full" in caplog.text
     int8.participant.forget(update.update_id, int8.announcement.key_id)

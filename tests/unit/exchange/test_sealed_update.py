@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from appliance.exchange.ports import KeyPool
-from appliance.storage import spool
-from appliance.words.errors import ApplianceError, DiskFullError, StateError
-from appliance.words.settings import Aggregation, StrategyName
-from tests.unit.exchange.test_work import Pair, changed, count
+from appliance.common.errors import ApplianceError, DiskFullError, StateError
+from appliance.common.settings import Aggregation, StrategyName
+from appliance.exchange.interfaces import KeyPool
+from appliance.storage import temp_files
+from tests.unit.exchange.test_jobs import Pair, changed, count
 
 
 def files_of(pair: Pair) -> list[Path]:
@@ -94,7 +94,7 @@ def test_without_space_it_is_told_and_the_same_update_counts_later(pair: Pair, m
 
     update = pair.keep(changed(pair, lambda array: array))
     with monkeypatch.context() as without_space:
-        without_space.setattr(spool, "write_fully", full)
+        without_space.setattr(temp_files, "write_fully", full)
         with pytest.raises(DiskFullError):
             pair.deliver(update)
     opened = pair.deliver(update)

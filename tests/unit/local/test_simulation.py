@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_breast_cancer
 
-from appliance.aggregation.strategies import strategy_for
+from appliance.aggregation.factory import strategy_for
+from appliance.common.settings import Aggregation, Data, ExchangeName, Privacy, TaskSettings, Training
+from appliance.common.study import Study
 from appliance.local import simulation
 from appliance.local.simulation import Simulation
-from appliance.words.settings import Aggregation, Data, ExchangeName, Privacy, TaskSettings, Training
-from appliance.words.studies import Study
 
 COLUMNS = [f"mean {name}" for name in ("radius", "texture", "smoothness", "compactness", "concavity", "symmetry")]
 OPTIONS: dict[str, object] = {

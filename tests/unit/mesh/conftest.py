@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.mesh.town import Town
-from tests.unit.mesh.wire import Wire
+from tests.unit.mesh.loopback_cluster import Town
+from tests.unit.mesh.raw_connections import Wire
 
 
 @pytest.fixture

@@ -9,11 +9,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from appliance.mesh import connection, link, server
-from appliance.mesh.label import SHORT_MESSAGE_BYTES, MessageHeaders, label_of
-from appliance.mesh.rates import Limits
-from appliance.words.errors import RemoteError
-from appliance.words.messages import (
+from appliance.common.errors import RemoteError
+from appliance.mesh import client, server
+from appliance.mesh import listener as connection
+from appliance.mesh.headers import SHORT_MESSAGE_BYTES, MessageHeaders, label_of
+from appliance.mesh.limits import Limits
+from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
     MeshMessage,
@@ -22,8 +23,8 @@ from appliance.words.messages import (
     SnapshotReply,
     encode,
 )
-from tests.unit.mesh.town import BOUND_S, LIMIT, Town, until
-from tests.unit.mesh.wire import Wire, connect, dribble, port, request, said
+from tests.unit.mesh.loopback_cluster import BOUND_S, LIMIT, Town, until
+from tests.unit.mesh.raw_connections import Wire, connect, dribble, port, request, said
 
 # --- members ---------------------------------------------------------------------------------------------------------
 
@@ -67,7 +68,7 @@ async def test_a_head_that_dribbles_is_cut(town: Town, wires: list[Wire], monkey
 async def test_a_body_that_dribbles_is_cut(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(link, "_ANSWER_S", 0.4)
+    monkeypatch.setattr(client, "_ANSWER_S", 0.4)
     tls = town.identity("node1").client_context()
     async with town.mesh("node0"):
         wire = await connect(port(town), tls)
@@ -122,8 +123,8 @@ async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server, "limits_of", lambda *_: Limits(20.0, 20.0, 1e9, 1e9))
-    monkeypatch.setattr("appliance.mesh.rates.PATIENCE_S", 0.5)
-    monkeypatch.setattr("appliance.mesh.rates.REFUSED_S", 0.3)
+    monkeypatch.setattr("appliance.mesh.limits.PATIENCE_S", 0.5)
+    monkeypatch.setattr("appliance.mesh.limits.REFUSED_S", 0.3)
     tls = town.identity("node1").client_context()
     async with town.mesh("node0") as node, town.mesh("node2") as other:
         wire = await connect(port(town), tls)
@@ -267,8 +268,8 @@ async def test_a_peer_that_takes_or_answers_nothing_costs_its_own_link_only(
     town: Town, monkeypatch: pytest.MonkeyPatch, reads: bool
 ) -> None:
     """It never answers, and reads nothing, or a little now and then; it is cut off by the time limit."""
-    monkeypatch.setattr(link, "_ANSWER_S", 0.3)
-    monkeypatch.setattr(link, "SLOWEST_BYTES_PER_S", 2 * 1024 * 1024)
+    monkeypatch.setattr(client, "_ANSWER_S", 0.3)
+    monkeypatch.setattr(client, "SLOWEST_BYTES_PER_S", 2 * 1024 * 1024)
     begun, over = asyncio.Event(), asyncio.Event()
     served: set[asyncio.Task[None] | None] = set()
 
@@ -311,9 +312,9 @@ async def test_a_peer_that_had_too_much_is_left_alone_for_a_while(
 ) -> None:
     """Or each message would cost both sides a connection, to be refused again."""
     monkeypatch.setattr(server, "limits_of", lambda *_: Limits(5.0, 5.0, 1e9, 1e9))
-    monkeypatch.setattr("appliance.mesh.rates.PATIENCE_S", 0.2)
-    monkeypatch.setattr("appliance.mesh.rates.REFUSED_S", 1.0)
-    monkeypatch.setattr(link, "REFUSED_S", 1.0)
+    monkeypatch.setattr("appliance.mesh.limits.PATIENCE_S", 0.2)
+    monkeypatch.setattr("appliance.mesh.limits.REFUSED_S", 1.0)
+    monkeypatch.setattr(client, "REFUSED_S", 1.0)
     caplog.set_level(logging.DEBUG)
     async with town.mesh("node0") as node, town.mesh("node1") as sender:
         for term in range(20):

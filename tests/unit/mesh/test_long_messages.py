@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from appliance.mesh import body
-from appliance.mesh.body import Body, Spool
-from appliance.storage.spool import SpoolFile
-from appliance.words.errors import DiskFullError
-from appliance.words.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
-from tests.unit.mesh.town import Town, until
+from appliance.common.errors import DiskFullError
+from appliance.mesh import server
+from appliance.mesh.server import Body, Spool
+from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
+from appliance.storage.temp_files import SpoolFile
+from tests.unit.mesh.loopback_cluster import Town, until
 
 LONG = 64 * 1024
 
@@ -22,7 +22,7 @@ class Buffer(bytearray):
 
 @pytest.fixture(autouse=True)
 def _short_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(body, "LONG_BYTES", LONG)
+    monkeypatch.setattr(server, "LONG_BYTES", LONG)
 
 
 def spool_in(folder: Path) -> Spool:

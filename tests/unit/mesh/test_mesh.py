@@ -10,17 +10,17 @@ from collections.abc import Iterator
 import aiohttp
 import pytest
 
-from appliance.mesh.label import MessageHeaders
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Member
+from appliance.mesh.headers import MessageHeaders
 from appliance.mesh.mesh import HttpMesh
-from appliance.mesh.pki.authority import Authority
-from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.twins import RETURNS
-from appliance.words.errors import OperatorError
-from appliance.words.fields import wire_tag
-from appliance.words.messages import MeshMessage, ResignRequest, Revocations, SnapshotReply, encode
-from appliance.words.settings import Member
+from appliance.mesh.peer_streams import RETURNS
+from appliance.pki.authority import Authority
+from appliance.pki.trust_store import revoke
+from appliance.protocol.base import wire_tag
+from appliance.protocol.messages import MeshMessage, ResignRequest, Revocations, SnapshotReply, encode
 from tests.ports import free_ports
-from tests.unit.mesh.town import LIMIT, Inbox, Town, until
+from tests.unit.mesh.loopback_cluster import LIMIT, Inbox, Town, until
 
 
 @pytest.fixture(autouse=True)

@@ -5,25 +5,25 @@ import itertools
 import msgspec
 from msgspec.structs import replace
 
+from appliance.common.ids import Digest, Monotonic, NodeName, Round
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import Aggregation, Consensus, Models, Rounds
+from appliance.common.study import Study
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
 from appliance.node.core import NodeCore
-from appliance.raft.messages import Entry
-from appliance.raft.ready import Role
-from appliance.rounds import actions as do
-from appliance.rounds.collected import AggregationResult, AggregatorPhase
-from appliance.words.ids import Digest, Monotonic, NodeName, Round
-from appliance.words.messages import (
+from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
     LeaderStatement,
     ModelProposal,
     RoundAnnouncement,
     SealingParameters,
 )
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, CommittedChange, SetApproval, StartStudy
-from appliance.words.settings import Aggregation, Consensus, Models, Rounds
-from appliance.words.studies import Study
+from appliance.protocol.requests import Change, CommittedChange, SetApproval, StartStudy
+from appliance.raft.messages import Entry
+from appliance.raft.ready import Role
+from appliance.rounds import actions as do
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from tests.unit.rounds.entries import FIRST, model
 from tests.unit.rounds.entries import STUDY as ANY_STUDY
 

@@ -2,13 +2,13 @@
 
 import pytest
 
+from appliance.common.ids import Monotonic
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
+from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
+from appliance.protocol.requests import SetApproval, StartStudy
 from appliance.rounds import actions as do
-from appliance.rounds.step import ParticipantPhase
-from appliance.words.ids import Monotonic
-from appliance.words.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
-from appliance.words.requests import SetApproval, StartStudy
+from appliance.rounds.participant_state import ParticipantPhase
 from tests.unit.node.cores import START, STUDY, ask, commit, follow, lead, new_core, opened
 from tests.unit.rounds.entries import FIRST, model
 

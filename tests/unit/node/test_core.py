@@ -3,16 +3,16 @@
 import msgspec
 import pytest
 
+from appliance.common.errors import StateError
+from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.exchange.sealed import actions as sealed
+from appliance.protocol.messages import Participation
 from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds import actions as do
-from appliance.rounds.collected import AggregatorPhase
-from appliance.rounds.giving import FinishedUpdate
-from appliance.rounds.step import ParticipantPhase
-from appliance.words.errors import StateError
-from appliance.words.ids import Digest, Monotonic, NodeName
-from appliance.words.messages import Participation
+from appliance.rounds.aggregator_state import AggregatorPhase
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.participant_state import ParticipantPhase
 from tests.unit.node.cores import START, at, commit, first_entry, follow, lead, new_core, statements
 from tests.unit.rounds.entries import model
 

@@ -8,15 +8,14 @@ from typing import Any, cast
 
 import pytest
 
-from appliance.mesh.pki.authority import NODE_LIFETIME, Authority
-from appliance.mesh.pki.identity import NodeIdentity
-from appliance.mesh.pki.revocations import revoke
-from appliance.mesh.pki.trust import TrustStore
+from appliance.common.errors import OperatorError, RemoteError, StateError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Identity
 from appliance.node.credentials import LOOK_EVERY_S, SAY_EVERY_S, Credentials
-from appliance.words.errors import OperatorError, RemoteError, StateError
-from appliance.words.ids import Monotonic
-from appliance.words.settings import Identity
-from tests.unit.mesh.pki.identities import write_identity
+from appliance.pki.authority import NODE_LIFETIME, Authority
+from appliance.pki.identity import NodeIdentity
+from appliance.pki.trust_store import TrustStore, revoke
+from tests.unit.pki.identities import write_identity
 
 AUTHORITY = Authority.create("c")
 [FIRST] = TrustStore.of(AUTHORITY).lists

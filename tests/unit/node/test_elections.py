@@ -2,7 +2,7 @@
 
 import msgspec
 
-from appliance.node.elections import MAX_ELECTIONS, Elections
+from appliance.node.monitoring.history import MAX_ELECTIONS, Elections
 
 
 def _seen(elections: Elections) -> list[tuple[object, ...]]:

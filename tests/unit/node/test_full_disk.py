@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from appliance.common.errors import DiskFullError, StateError
 from appliance.node import full_disk
 from appliance.node.full_disk import has_space, run_while_space_lasts
 from appliance.storage.files import state_error
 from appliance.systemd.notify import Notifier
-from appliance.words.errors import DiskFullError, StateError
 
 FULL = state_error("write", Path("/state/log"), OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
 

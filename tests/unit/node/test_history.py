@@ -1,12 +1,12 @@
 """What happened, for people: from the log, from memory, and from what the studies remember."""
 
-from appliance.node.history import MAX_EVENTS, History
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.study import FirstModel, Study
+from appliance.node.monitoring.history import MAX_EVENTS, History
+from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.rounds.scheduler import told
 from appliance.rounds.studies import StudyState
-from appliance.rounds.turns import told
-from appliance.words.ids import digest_of
-from appliance.words.models import GlobalModel
-from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.words.studies import FirstModel, Study
 
 DIGEST = digest_of(b"first")
 STUDY = Study("loans")

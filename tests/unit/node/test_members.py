@@ -2,13 +2,13 @@
 
 import pytest
 
-from appliance.consensus.places import membership_of
-from appliance.node.members import belongs, check_addition, check_removal, members_view
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Aggregation, Cluster, Member, Privacy, Rounds
+from appliance.common.study import Study
+from appliance.consensus.addresses import membership_of
+from appliance.node.handlers.requests import belongs, check_addition, check_removal, members_view
 from appliance.operator.views import MembersView
 from appliance.raft.membership import Membership, of
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Aggregation, Cluster, Member, Privacy, Rounds
-from appliance.words.studies import Study
 
 NODE0, NODE1, NODE2 = Member("10.0.0.1"), Member("10.0.0.2"), Member("10.0.0.3", 8000, 8001)
 TRUST = Privacy(trusted_sites=True)

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from appliance.config.cluster import ClusterPlan, create_cluster
+from appliance.common.errors import ConfigurationError, OperatorError, StateError
+from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import Config, load
 from appliance.node import preflight
 from appliance.node.preflight import examine
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
 from appliance.raft.messages import Entry
-from appliance.storage.lock import lock_folder
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import ConfigurationError, OperatorError, StateError
+from appliance.storage.files import lock_folder
+from appliance.storage.wal import ConsensusLog
 from tests.ports import free_ports
 
 FILE = Path("node.toml")

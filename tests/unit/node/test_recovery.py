@@ -12,17 +12,17 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from appliance.cli.main import main
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Consensus
 from appliance.config import template
 from appliance.config.config import load
 from appliance.raft import membership
-from appliance.raft.beginning import TERMS
 from appliance.raft.core import Raft
 from appliance.raft.ready import Role
+from appliance.raft.recovery import TERMS
 from appliance.rounds.studies import Studies
-from appliance.storage.lock import lock_folder
-from appliance.storage.log import ConsensusLog
-from appliance.words.ids import Monotonic
-from appliance.words.settings import Consensus
+from appliance.storage.files import lock_folder
+from appliance.storage.wal import ConsensusLog
 from tests.releases.stored import unpack
 from tests.simulation.raft.keys import VirtualKeys
 

@@ -2,14 +2,14 @@
 
 import pytest
 
+from appliance.common.errors import OperatorError
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import Models
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.protocol.messages import ModelProposal
 from appliance.rounds import actions as do
-from appliance.rounds.collected import AggregationResult, AggregatorPhase
-from appliance.words.errors import OperatorError
-from appliance.words.messages import ModelProposal
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.settings import Models
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from tests.unit.node.cores import START, WATCHFUL, close_round, commit, follow, leading_from, new_core, opened, removed
 from tests.unit.rounds.entries import model
 

@@ -5,13 +5,13 @@ from typing import Literal
 import pytest
 from msgspec.structs import replace
 
+from appliance.common.settings import Rounds
 from appliance.exchange.sealed import actions as sealed
 from appliance.node.core import NodeCore
+from appliance.protocol.messages import Participation
+from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
 from appliance.rounds import actions as do
-from appliance.rounds.collected import AggregatorPhase
-from appliance.words.messages import Participation
-from appliance.words.requests import SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import Rounds
+from appliance.rounds.aggregator_state import AggregatorPhase
 from tests.unit.node.cores import (
     START,
     STUDY,

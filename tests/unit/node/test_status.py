@@ -5,15 +5,15 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
+from appliance.common.ids import Monotonic
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Privacy, Rounds
 from appliance.node.core import NodeCore
-from appliance.node.status import PeerWatch, lineage_view, status_of, summary, view, waits
+from appliance.node.monitoring.status import PeerWatch, lineage_view, status_of, summary, view, waits
 from appliance.operator.views import NetworkView, Status, WaitingView
+from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
 from appliance.raft.ready import Role
 from appliance.rounds.actions import WaitReason
-from appliance.words.ids import Monotonic
-from appliance.words.models import Metrics
-from appliance.words.requests import SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import Privacy, Rounds
 from tests.unit.node.cores import START, STUDY, ask, commit, first_entry, follow, lead, new_core
 from tests.unit.rounds.entries import FIRST, model
 

@@ -6,9 +6,9 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from appliance.common.ids import Monotonic
 from appliance.node.training_hours import TrainingHours
-from appliance.rounds.training import OutsideTrainingHours
-from appliance.words.ids import Monotonic
+from appliance.rounds.participant_state import OutsideTrainingHours
 
 NOW = Monotonic(5000.0)
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from appliance.node.worker import WorkerThread
+from appliance.node.executor import WorkerThread
 from tests.unit.consensus.loopback import until
 
 BOUND_S = 20.0

@@ -2,12 +2,12 @@
 
 import msgspec
 
+from appliance.common.absence import REASONS
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Rounds, TaskSettings
+from appliance.common.study import Study
 from appliance.operator.views import LineageEntry, ModelView, SiteView, StudyDetails, StudyView
-from appliance.words.ids import digest_of
-from appliance.words.models import Metrics
-from appliance.words.settings import Rounds, TaskSettings
-from appliance.words.sites import REASONS
-from appliance.words.studies import Study
 
 
 def entry(version: int, accuracy: float | None = None, loss: float = 1.0, **changes: object) -> LineageEntry:

@@ -7,7 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from appliance.operator.advice import advised
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, StudyName, Version, digest_of
+from appliance.common.settings import Member, Operator
+from appliance.common.study import Study
+from appliance.operator.diagnostics import advised
 from appliance.operator.server import operator_api
 from appliance.operator.views import (
     CertificateView,
@@ -22,11 +26,7 @@ from appliance.operator.views import (
     UpdateView,
     WaitingView,
 )
-from appliance.words.errors import OperatorError
-from appliance.words.ids import Digest, StudyName, Version, digest_of
-from appliance.words.requests import AddMember, RemoveMember, Request, RollBack
-from appliance.words.settings import Member, Operator
-from appliance.words.studies import Study
+from appliance.protocol.requests import AddMember, RemoveMember, Request, RollBack
 from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
 

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from appliance.operator.advice import advised
+from appliance.common.absence import REFUSED
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Member
+from appliance.operator.diagnostics import advised
 from appliance.operator.metrics import exposition
 from appliance.operator.views import JudgedView, MembersView, SiteView
-from appliance.words.models import Metrics
-from appliance.words.settings import Member
-from appliance.words.sites import REFUSED
 from tests.browser.scenes import machine, study
 from tests.unit.operator.fake import ALONE, FakeNode
 

@@ -12,11 +12,11 @@ import aiohttp
 import msgspec
 import pytest
 
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Operator
+from appliance.common.study import LONGEST_BYTES
 from appliance.operator.server import operator_api
-from appliance.words.errors import OperatorError
-from appliance.words.requests import RemoveMember, Request, RollBack
-from appliance.words.settings import Operator
-from appliance.words.studies import LONGEST_BYTES
+from appliance.protocol.requests import RemoveMember, Request, RollBack
 from tests.ports import free_ports
 from tests.unit.operator.entries import LOANS, details
 from tests.unit.operator.fake import ALONE, DIGEST, WEIGHTS, FakeNode, served

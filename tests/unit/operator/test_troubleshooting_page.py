@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from appliance.rounds.collected import AggregatorPhase
-from appliance.rounds.step import ParticipantPhase
-from appliance.words.sites import REASONS, REFUSED
+from appliance.common.absence import REASONS, REFUSED
+from appliance.rounds.aggregator_state import AggregatorPhase
+from appliance.rounds.participant_state import ParticipantPhase
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")

@@ -5,11 +5,14 @@ import itertools
 import msgspec
 import pytest
 
-from appliance.raft.ballot import SPENT
-from appliance.raft.candidacy import FAVOUR
-from appliance.raft.chain import BEGINNING
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Monotonic
+from appliance.common.quorum import liars_borne, quorum, reached
+from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.election import FAVOUR, SPENT, ElectionOutcome, Tally
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.messages import (
     AppendEntries,
     Entry,
@@ -22,13 +25,8 @@ from appliance.raft.messages import (
     Vote,
 )
 from appliance.raft.ready import Role
-from appliance.raft.tally import ElectionOutcome, Tally
-from appliance.raft.timeout import NOTICE, STAGGER
-from appliance.words.errors import RemoteError
-from appliance.words.ids import Monotonic
-from appliance.words.quorum import liars_borne, quorum, reached
-from appliance.words.settings import Consensus
-from tests.unit.raft.bench import (
+from appliance.raft.timers import NOTICE, STAGGER
+from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,

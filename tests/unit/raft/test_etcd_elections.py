@@ -18,15 +18,15 @@ No meaning here:
 import msgspec
 import pytest
 
-from appliance.raft.ballot import SPENT
-from appliance.raft.chain import BEGINNING
+from appliance.common.ids import Monotonic, Term
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.election import SPENT
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import AppendEntries, AppendEntriesReply, Entry, RequestVoteReply, TimeoutNow, Vote
 from appliance.raft.ready import Role
-from appliance.words.ids import Monotonic, Term
-from tests.unit.raft.bench import (
+from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,

@@ -15,10 +15,11 @@ No meaning here:
 
 import pytest
 
-from appliance.raft.chain import unchained
+from appliance.common.ids import NodeName, Term
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
-from appliance.raft.follower import WINDOW
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import unchained
+from appliance.raft.leader import WINDOW
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -28,8 +29,7 @@ from appliance.raft.messages import (
     QuorumCertificate,
     RaftMessage,
 )
-from appliance.words.ids import NodeName, Term
-from tests.unit.raft.bench import (
+from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,

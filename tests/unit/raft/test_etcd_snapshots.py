@@ -12,11 +12,11 @@ No meaning here:
 
 import pytest
 
+from appliance.common.ids import Monotonic, NodeName
 from appliance.raft.messages import AppendEntries, AppendEntriesReply, CertifiedConfigChange, RaftMessage, SnapshotOffer
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import Snapshot
-from appliance.words.ids import Monotonic, NodeName
-from tests.unit.raft.bench import HEARTBEAT, T0, TIMEOUT, Bench, core, follow, led, members
+from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, Bench, core, follow, led, members
 
 
 def test_restore() -> None:

@@ -26,9 +26,12 @@ import random
 
 import pytest
 
-from appliance.raft.chain import unchained
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Monotonic, Term
+from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import unchained
 from appliance.raft.membership import membership_of
 from appliance.raft.messages import (
     AppendEntries,
@@ -41,11 +44,8 @@ from appliance.raft.messages import (
 )
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import PersistedLog, Snapshot
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import Monotonic, Term
-from appliance.words.settings import Consensus
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.bench import HEARTBEAT, T0, TIMEOUT, Bench, follow, led, members, request
+from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, Bench, follow, led, members, request
 
 
 def test_leader_fail() -> None:

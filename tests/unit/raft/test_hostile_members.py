@@ -6,9 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from appliance.raft.chain import BEGINNING, unchained
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import LAST_TERM, Monotonic, NodeName, Term
+from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING, unchained
 from appliance.raft.membership import Membership, alternatives, encode_membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -31,15 +34,12 @@ from appliance.raft.messages import (
     decode,
     encode,
 )
-from appliance.raft.proof import content_of
+from appliance.raft.quorum_certificates import content_of
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import LAST_TERM, Monotonic, NodeName, Term
-from appliance.words.settings import Consensus
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.bench import T0, TIMEOUT, Bench, led, members, signed
+from tests.unit.raft.harness import T0, TIMEOUT, Bench, led, members, signed
 
 ALONE = Membership({"b": ""}, {"a": ""})
 MEMBERSHIPS = [members(4, guarded=True), members(3, guarded=True), members(5, guarded=True), members(4), ALONE]

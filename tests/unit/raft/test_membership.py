@@ -7,10 +7,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Monotonic, NodeName
+from appliance.common.settings import Consensus
 from appliance.raft import membership
-from appliance.raft.chain import BEGINNING, following
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING, following
 from appliance.raft.membership import Membership, check_size, encode_membership, membership_of
 from appliance.raft.messages import (
     AppendEntries,
@@ -25,12 +28,9 @@ from appliance.raft.messages import (
 )
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import PersistedLog
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.ids import Monotonic, NodeName
-from appliance.words.settings import Consensus
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.keys import VirtualKeys
-from tests.unit.raft.bench import (
+from tests.unit.raft.harness import (
     T0,
     TIMEOUT,
     Bench,

@@ -8,9 +8,10 @@ from collections import Counter
 
 import pytest
 
-from appliance.raft.chain import BEGINNING, unchained
+from appliance.common.ids import Monotonic, Term
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING, unchained
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -22,8 +23,7 @@ from appliance.raft.messages import (
     Vote,
 )
 from appliance.raft.ready import Role
-from appliance.words.ids import Monotonic, Term
-from tests.unit.raft.bench import (
+from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,

@@ -4,7 +4,9 @@ import contextlib
 
 import pytest
 
-from appliance.raft.chain import BEGINNING
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Monotonic
+from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import (
     ENTRY_LIMIT,
@@ -23,10 +25,8 @@ from appliance.raft.messages import (
     encode,
 )
 from appliance.raft.ready import Role
-from appliance.words.errors import RemoteError
-from appliance.words.ids import Monotonic
 from tests.simulation.raft.world import Faults, World
-from tests.unit.raft.bench import (
+from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
     TIMEOUT,

@@ -6,11 +6,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from appliance.common.errors import RemoteError
+from appliance.common.ids import LAST_TERM, Monotonic, Term
 from appliance.raft import membership
-from appliance.raft.chain import BEGINNING, unchained
 from appliance.raft.core import Raft
-from appliance.raft.durable import HardState
-from appliance.raft.fetched import FetchedSnapshots
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING, unchained
 from appliance.raft.membership import Membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -24,9 +25,8 @@ from appliance.raft.messages import (
 )
 from appliance.raft.ready import Ready
 from appliance.raft.snapshot import PersistedLog, Snapshot, decode_snapshot, encode_snapshot
-from appliance.words.errors import RemoteError
-from appliance.words.ids import LAST_TERM, Monotonic, Term
-from tests.unit.raft.bench import T0, TIMEOUT, Bench, appended, core, entries, follow, leading, led, members, signed
+from appliance.raft.snapshot_fetch import FetchedSnapshots
+from tests.unit.raft.harness import T0, TIMEOUT, Bench, appended, core, entries, follow, leading, led, members, signed
 
 
 def snapshot(index: Index, term: Term, state: bytes = b"state") -> Snapshot:

@@ -4,17 +4,17 @@ import itertools
 
 import msgspec
 
-from appliance.rounds.agenda import RoundPlan
-from appliance.rounds.collected import RoundState
-from appliance.rounds.electorate import RoundMembers
-from appliance.rounds.gathering import LeaderContext
+from appliance.common.ids import Monotonic, NodeName, StudyName, digest_of
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import Delivery, Models, Privacy
+from appliance.common.study import FirstModel, Study
+from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.rounds.aggregator_state import RoundState
+from appliance.rounds.exchange import LeaderContext
+from appliance.rounds.members import RoundMembers
+from appliance.rounds.plan import RoundPlan
 from appliance.rounds.studies import Studies
-from appliance.rounds.transfer import TransferTimeEstimate
-from appliance.words.ids import Monotonic, NodeName, StudyName, digest_of
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import Delivery, Models, Privacy
-from appliance.words.studies import FirstModel, Study
+from appliance.rounds.timing import TransferTimeEstimate
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))
 FIRST = FirstModel(digest_of(b"m0"))

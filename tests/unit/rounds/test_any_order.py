@@ -9,18 +9,18 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.exchange.gathering import gathering_for
+from appliance.common.ids import Digest, Monotonic, Round, digest_of
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.settings import Rounds
+from appliance.exchange.factory import gathering_for
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
-from appliance.rounds import actions as do
-from appliance.rounds.agenda import RoundPlan
+from appliance.protocol.messages import ModelStoredAck
+from appliance.rounds import actions
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.best import EvaluatedModel
-from appliance.rounds.collected import AggregationResult, AggregatorPhase, RollbackTarget
-from appliance.words.ids import Digest, Monotonic, Round, digest_of
-from appliance.words.messages import ModelStoredAck
-from appliance.words.models import GlobalModel, Metrics
-from appliance.words.settings import Rounds
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, RollbackTarget
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.plan import RoundPlan
 from tests.unit.rounds.entries import agenda, model
 
 MEMBERS = frozenset({"node0", "node1", "node2"})
@@ -118,7 +118,7 @@ class Watched:
         self.agenda, self.proposed = _agenda(what, self.head, self.round), None
         return self.agenda
 
-    def _pass(self, event: tuple[object, ...]) -> list[do.AggregatorAction]:
+    def _pass(self, event: tuple[object, ...]) -> list[actions.AggregatorAction]:
         aggregator, now = self.aggregator, self.now
         match event:
             case ("lead", int(term), str(what), bool(stored)) if aggregator.phase is AggregatorPhase.INACTIVE:
@@ -185,26 +185,26 @@ class Watched:
         is_tally = self.agenda is not None and self.agenda.kind == "judge"
         return self.wanted or (self.head.digest if is_tally else _digest(new))
 
-    def _make(self, accuracy: float) -> list[do.AggregatorAction]:
+    def _make(self, accuracy: float) -> list[actions.AggregatorAction]:
         judged = None if self.wanted else Metrics(accuracy, 1.0, 10)
         made = AggregationResult(self._asked_for("m5"), judged)
         self.stored.add(made.digest)
         return self.aggregator.aggregated(self.term, self.round, made, self.now)
 
-    def _update(self, number: int, round_: int, base: Digest, refusal: str) -> list[do.AggregatorAction]:
+    def _update(self, number: int, round_: int, base: Digest, refusal: str) -> list[actions.AggregatorAction]:
         handle = len(self.opened)
         self.opened[handle] = OpenedUpdate(
             handle, bytes([number]) * 16, bytes([number % 3]) * 32, round_, base, 100, refusal
         )
         return self.aggregator.take(self.opened[handle], self.now)
 
-    def _check(self, action: do.AggregatorAction) -> None:
+    def _check(self, action: actions.AggregatorAction) -> None:
         match action:
             case sealed.StartCollecting(term, now_open):
                 assert (term, now_open) == (self.term, self.agenda)
                 assert now_open.head is not None
                 self.counted, self.wanted = [], None
-            case do.RestoreModel(term, round_, digest):
+            case actions.RestoreModel(term, round_, digest):
                 assert self.agenda is not None
                 assert (term, round_) == (self.term, self.agenda.round)
                 assert digest == (self.agenda.first.digest if self.agenda.head is None else OLD.digest)
@@ -220,10 +220,10 @@ class Watched:
                 assert handle not in self.answered
                 assert accepted == (reason == "")
                 self.answered.add(handle)
-            case do.Aggregate(term, round_):
+            case actions.Aggregate(term, round_):
                 assert (term, round_) == (self.term, self.round)
                 assert len(self.counted) >= MAJORITY
-            case do.Propose(proposed):
+            case actions.Propose(proposed):
                 self._check_proposal(proposed)
                 self.proposed = proposed
 

@@ -6,10 +6,10 @@ import math
 import msgspec
 import pytest
 
+from appliance.common.metrics import MetricSpec
+from appliance.common.model_metadata import LATEST, GlobalModel, Metrics
+from appliance.common.settings import Models
 from appliance.rounds.lineage import Lineage
-from appliance.words.measures import MetricSpec
-from appliance.words.models import LATEST, GlobalModel, Metrics
-from appliance.words.settings import Models
 from tests.unit.rounds.entries import model
 
 

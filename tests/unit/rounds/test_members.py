@@ -1,13 +1,13 @@
 """Members that come and go in mid-round: who is waited for, and what a majority is."""
 
-from appliance.exchange.gathering import gathering_for
+from appliance.common.ids import Monotonic, digest_of
+from appliance.exchange.factory import gathering_for
 from appliance.exchange.sealed import actions as sealed
 from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation
 from appliance.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.collected import AggregationResult, AggregatorPhase
-from appliance.words.ids import Monotonic, digest_of
-from appliance.words.messages import ModelProposal, ModelStoredAck, Participation
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from tests.unit.rounds.entries import agenda, model
 
 HEAD = model(4)

@@ -1,12 +1,12 @@
 """A receipt's reason is written by another node, and goes to this node's log and terminals."""
 
-from appliance.exchange.gathering import givings
+from appliance.common.ids import Monotonic, digest_of
+from appliance.exchange.factory import givings
 from appliance.exchange.sealed.actions import ReceiptReceived
 from appliance.rounds.actions import LogMessage
-from appliance.rounds.giving import FinishedUpdate
+from appliance.rounds.exchange import FinishedUpdate
 from appliance.rounds.participant import Participant
-from appliance.rounds.transfer import TransferTimeEstimate
-from appliance.words.ids import Monotonic, digest_of
+from appliance.rounds.timing import TransferTimeEstimate
 
 
 def test_a_reason_can_not_steer_a_terminal_nor_begin_a_line() -> None:

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import GlobalModel, RoundKind
+from appliance.common.settings import Delivery, Models, Privacy, Rounds, Training
+from appliance.protocol.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.rounds.studies import Studies
-from appliance.words.ids import digest_of
-from appliance.words.models import GlobalModel, RoundKind
-from appliance.words.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import Delivery, Models, Privacy, Rounds, Training
 from tests.unit.rounds.entries import FIRST, STUDY, Log, facts
 
 START = CommittedChange(bytes(16), "node0", 5.0, StartStudy(STUDY, FIRST))

@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from appliance.common.model_metadata import GlobalModel
+from appliance.common.settings import Rounds
+from appliance.protocol.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.rounds.studies import Studies
-from appliance.words.models import GlobalModel
-from appliance.words.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.words.settings import Rounds
 from tests.unit.rounds.entries import FIRST, STUDY, Log, facts
 
 NAMES = st.sampled_from(["a", "b", "c"])

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 from torch import nn
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.state import RESERVED
+from appliance.aggregation.serialization import RESERVED
+from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
+from appliance.common.ids import Digest, Monotonic, Round
+from appliance.common.study import Study
 from appliance.site import Site, client
-from appliance.site.assignment import Quality, WorkKind, WorkOrder
 from appliance.site.client import RoundOverError, Work
+from appliance.site.work import Quality, WorkKind, WorkOrder
 from appliance.storage.models import PendingUpdate
-from appliance.words.errors import NodeGoneError, OperatorError, PrivacyError
-from appliance.words.ids import Digest, Monotonic, Round
-from appliance.words.studies import Study
 from tests.process.waiting import until
-from tests.unit.site.running import MOST_BYTES, Node
+from tests.unit.site.server import MOST_BYTES, Node
 
 Weights = dict[str, NDArray[np.float32]]
 WEIGHTS: Weights = {"bias": np.zeros(3, np.float32), "weight": np.ones((3, 4), np.float32)}

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from appliance.storage.checked import Absent, write_checked
-from appliance.trainer.checkpoints import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
-from appliance.words.ids import digest_of
+from appliance.common.ids import digest_of
+from appliance.storage.checksummed import Absent, write_checked
+from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
 
 HEADER = CheckpointHeader(TrainingId(7, digest_of(b"base"), digest_of(b"origin")), 2, 31)
 TENSORS = bytes(range(256)) * 9

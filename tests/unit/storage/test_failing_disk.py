@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from appliance.exchange.sum.keeping import CohortSecrets, ShareStore
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.ids import digest_of
+from appliance.common.study import Study
+from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.raft import membership
-from appliance.raft.durable import HardState
+from appliance.raft.hard_state import HardState
 from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, Snapshot
-from appliance.storage.log import ConsensusLog
 from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
+from appliance.storage.wal import ConsensusLog
 from appliance.trainer.approvals import FOLDER, Approvals
-from appliance.words.errors import OperatorError, StateError
-from appliance.words.ids import digest_of
-from appliance.words.studies import Study
 from tests.unit.storage.failing_disk import FailingDisk, failing_disk
 
 LARGE = bytes(range(256)) * 400

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from appliance.common.errors import StateError
 from appliance.storage.files import fsync_folder, remove_durably, replace_durably, write_atomically
-from appliance.storage.log import ConsensusLog
-from appliance.words.errors import StateError
+from appliance.storage.wal import ConsensusLog
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")

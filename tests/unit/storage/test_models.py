@@ -6,10 +6,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from appliance.storage.checked import Absent, write_checked
+from appliance.common.errors import StateError
+from appliance.common.ids import digest_of
+from appliance.storage.checksummed import Absent, write_checked
 from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
-from appliance.words.errors import StateError
-from appliance.words.ids import digest_of
 
 UPDATE = PendingUpdate(
     b"i" * 16, "digits", 7, digest_of(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)

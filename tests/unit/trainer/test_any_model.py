@@ -11,22 +11,21 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from appliance.aggregation.factory import strategy_for
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.state import parse_model, serialise_model
-from appliance.aggregation.strategies import strategy_for
-from appliance.aggregation.tensors import Arrays, parse, serialise
-from appliance.aggregation.validation import parse_update
-from appliance.site.assignment import WorkOrder
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import Arrays, parse, parse_model, serialise, serialise_model
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
+from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Training
+from appliance.common.study import Study
 from appliance.site.client import Ending
+from appliance.site.work import WorkOrder
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.session import Session
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.trainer import Trainer
-from appliance.words.clock import system_clock
-from appliance.words.errors import OperatorError
-from appliance.words.settings import SERVER_OPTIMIZERS, Aggregation, Training
-from appliance.words.studies import Study
 
 GO = threading.Event()
 SETTINGS = Training(epochs=2, batch_size=10, learning_rate=0.02)

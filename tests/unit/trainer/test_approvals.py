@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Aggregation, Delivery, Rounds, TaskSettings, Training
+from appliance.common.study import Study
 from appliance.trainer.approvals import FOLDER, Approvals
-from appliance.words.errors import OperatorError
-from appliance.words.settings import Aggregation, Delivery, Rounds, TaskSettings, Training
-from appliance.words.studies import Study
 
 STUDY = Study("loans", task=TaskSettings("tabular", data="loans", options={"label": "repaid"}))
 

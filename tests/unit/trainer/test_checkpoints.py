@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from appliance.site.assignment import WorkOrder
+from appliance.common.errors import ApplianceError
+from appliance.common.ids import Monotonic, digest_of
+from appliance.common.settings import Data, Training
+from appliance.common.study import Study
 from appliance.site.client import Ending
-from appliance.storage.checked import Absent
+from appliance.site.work import WorkOrder
+from appliance.storage.checksummed import Absent
 from appliance.trainer import datasets
-from appliance.trainer.checkpoints import Checkpoint, CheckpointStore
-from appliance.trainer.images import AnnTask
+from appliance.trainer.checkpoint import Checkpoint, CheckpointStore
+from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.session import Session
 from appliance.trainer.trainer import Trainer
-from appliance.words.errors import ApplianceError
-from appliance.words.ids import Monotonic, digest_of
-from appliance.words.settings import Data, Training
-from appliance.words.studies import Study
 
 SETTINGS = Training(epochs=3, batch_size=10)
 BATCHES = 3 * 8

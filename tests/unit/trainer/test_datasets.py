@@ -11,11 +11,12 @@ import msgspec
 import numpy as np
 import pytest
 
-from appliance.trainer import datasets, examples
-from appliance.trainer.examples import Examples
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.settings import Data
+from appliance.trainer import datasets
+from appliance.trainer import shards as examples
 from appliance.trainer.prepare import prepare
-from appliance.words.errors import OperatorError, StateError
-from appliance.words.settings import Data
+from appliance.trainer.shards import Examples
 from tests.unit.trainer.mnist import ROOT, needs_mnist
 
 RAW = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
@@ -179,7 +180,7 @@ def test_another_safetensors_file_is_no_shard(tmp_path: Path) -> None:
 def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
     script = (
         "import sys; from pathlib import Path; from appliance.trainer import datasets; "
-        "from appliance.words.settings import Data; datasets.load(Data(), Path('unused')); "
+        "from appliance.common.settings import Data; datasets.load(Data(), Path('unused')); "
         "sys.exit(' '.join({'torch', 'torchvision'} & set(sys.modules)) or None)"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

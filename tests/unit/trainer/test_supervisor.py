@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from appliance.common.clock import system_clock
+from appliance.common.study import Study
 from appliance.trainer import supervisor
 from appliance.trainer.approvals import Approvals
 from appliance.trainer.session import Session
-from appliance.words.clock import system_clock
-from appliance.words.studies import Study
 from tests.process.waiting import pass_time
 
 
@@ -44,8 +44,8 @@ class Refusing(TorchDispatchMode):
         raise AssertionError(f"{operation} at import")
 
 with Refusing():
-    import appliance.trainer.own.model, appliance.trainer.session, appliance.trainer.supervisor
-    import appliance.trainer.tables.task, appliance.trainer.tables.trees
+    import appliance.trainer.personalization.local_model, appliance.trainer.session, appliance.trainer.supervisor
+    import appliance.trainer.tabular.task, appliance.trainer.tabular.boosting
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -14,19 +14,17 @@ import torch
 
 from appliance.aggregation.counts import MOST_LOSS
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.numbers import in_memory
-from appliance.aggregation.state import serialise_model, state_name
-from appliance.aggregation.tensors import parse, serialise
-from appliance.aggregation.validation import parse_update
+from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.serialization import parse, serialise, serialise_model, state_name
+from appliance.aggregation.update_validation import parse_update
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Data, Machine, Training
 from appliance.trainer import datasets
-from appliance.trainer.adam import Adam
-from appliance.trainer.ann import Ann
-from appliance.trainer.examples import Examples, Shard
-from appliance.trainer.images import AnnTask
+from appliance.trainer.image_tasks import Ann, AnnTask
+from appliance.trainer.optimizers import Adam
+from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer, TrainingResult
-from appliance.words.errors import OperatorError, RemoteError
-from appliance.words.models import Metrics
-from appliance.words.settings import Data, Machine, Training
 
 GO = threading.Event()
 
@@ -317,7 +315,7 @@ def test_a_node_that_trains_imports_no_compiler_and_no_torchvision() -> None:
     script = (
         "import sys, threading; from pathlib import Path; from appliance.trainer import tasks; "
         "from appliance.trainer.trainer import Trainer; "
-        "from appliance.words.settings import Data, TaskSettings, Training; "
+        "from appliance.common.settings import Data, TaskSettings, Training; "
         "trainer = Trainer(Training(), tasks.load(TaskSettings(), Data(shards=5), Path('unused'))); "
         "trainer.train(trainer.initial_model(), round=1, stop=threading.Event()); "
         "sys.exit(' '.join({'torch._dynamo', 'torch._inductor', 'sympy', 'torchvision'} & set(sys.modules)) or None)"

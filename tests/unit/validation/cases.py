@@ -7,19 +7,11 @@ import zlib
 import msgspec
 from msgspec.structs import replace
 
-from appliance.raft.membership import Membership, encode_membership, of
-from appliance.raft.messages import Entry
-from appliance.raft.proposal import Proposal
-from appliance.rounds.aggregator import ASKED_FOR
-from appliance.rounds.best import EvaluatedModel
-from appliance.rounds.giving import FinishedUpdate
-from appliance.rounds.studies import Studies
-from appliance.validation.context import Observations, Unmasked
-from appliance.validation.validator import validate
-from appliance.words.ids import digest_of
-from appliance.words.locked_sums import Cohort
-from appliance.words.models import GlobalModel, MaskedSum, Metrics
-from appliance.words.requests import (
+from appliance.common.ids import digest_of
+from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
+from appliance.common.settings import Privacy, Rounds
+from appliance.common.study import FirstModel, Study
+from appliance.protocol.requests import (
     AcceptProtocol,
     AddMember,
     AuthorizeRollback,
@@ -34,8 +26,16 @@ from appliance.words.requests import (
     StartStudy,
     read_demand,
 )
-from appliance.words.settings import Privacy, Rounds
-from appliance.words.studies import FirstModel, Study
+from appliance.protocol.secagg_messages import Cohort
+from appliance.raft.membership import Membership, encode_membership, of
+from appliance.raft.messages import Entry
+from appliance.raft.proposal import Proposal
+from appliance.rounds.aggregator import ASKED_FOR
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.studies import Studies
+from appliance.validation.context import Observations, Unmasked
+from appliance.validation.validator import validate
 
 VALID, INVALID, UNVERIFIED = "valid", "invalid", "unverified"
 FOUR = of("abcd")

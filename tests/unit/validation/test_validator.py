@@ -8,10 +8,10 @@ from typing import get_args
 
 import pytest
 
+from appliance.protocol.log_entries import Said
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, EntryKind
 from appliance.validation import membership, models, requests, validator
-from appliance.words.entries import Said
 from tests.unit.validation.cases import CASES, verdict
 
 RULES = [

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from appliance.common.errors import OperatorError
 from appliance.local.experiment import plots, report
 from appliance.local.experiment.result import Bins, Cell, Chart, Histogram, Line, ReportTable, Result, Span, Spans
-from appliance.words.errors import OperatorError
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 CIRCUMSTANCES: dict[str, Cell] = {"version": "0.1.0", "cores": 2}

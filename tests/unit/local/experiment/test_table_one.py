@@ -2,8 +2,8 @@
 
 import pytest
 
-from appliance.local.experiment.laboratory import NODES
 from appliance.local.experiment.result import Chart
+from appliance.local.experiment.runner import NODES
 from appliance.local.experiment.table_one import DIGITS, MNIST, Run, Settings, result_of
 from appliance.operator.views import UpdateView
 from tests.unit.operator.entries import entry

@@ -2,7 +2,7 @@
 
 from appliance.local.experiment.table_two import result_of, steps_of
 from appliance.local.timeline import Timeline
-from appliance.node.elections import Election
+from appliance.node.monitoring.history import Election
 
 NODES = ["node0", "node1", "node2"]
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from appliance.local.fraud import story
+from appliance.local.fraud import scenario
 from appliance.local.fraud.payments import BANKS, KINDS, LEAST_SHARE, MOST_SHARE, NEVER_SEEN, SEEDS, payments
 
 
@@ -20,7 +20,7 @@ def test_each_bank_lacks_kinds_of_fraud_and_is_tested_on_all(bank: int) -> None:
 def test_a_model_that_finds_all_fraud_reaches_what_the_table_says() -> None:
     made = [payments(bank, seed, tested=True) for bank in range(BANKS) for seed in SEEDS]
     fraud, noticed = np.concatenate([each.kind >= 0 for each in made]), np.concatenate([each.noticed for each in made])
-    assert 2 * (fraud & noticed).sum() / (fraud.sum() + noticed.sum()) == pytest.approx(story.PERFECT, abs=0.005)
+    assert 2 * (fraud & noticed).sum() / (fraud.sum() + noticed.sum()) == pytest.approx(scenario.PERFECT, abs=0.005)
 
 
 def test_the_payments_do_not_change() -> None:

@@ -7,12 +7,12 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD
 
+from appliance.common.settings import Privacy, Rounds, Training
+from appliance.common.study import Study
+from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.privacy.ledger import Account
-from appliance.trainer.privacy.opening import open_account
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
-from appliance.words.settings import Privacy, Rounds, Training
-from appliance.words.studies import Study
 
 TRAINING = Training(batch_size=20, learning_rate=0.1)
 

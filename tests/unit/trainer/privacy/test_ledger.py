@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from appliance.common.errors import PrivacyError, StateError
+from appliance.common.ids import digest_of
 from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.privacy.accounting import epsilon_of
 from appliance.trainer.privacy.ledger import _DEALT_ONCE, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
-from appliance.words.errors import PrivacyError, StateError
-from appliance.words.ids import digest_of
 from tests.unit.trainer.privacy.points import account, study, trainer
 
 GO = threading.Event()

@@ -1,0 +1,45 @@
+"""Tables and coloured text: as wide as the terminal, or for programs, with one line for each row."""
+
+import sys
+from collections.abc import Iterable
+
+from rich.box import SIMPLE_HEAD
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
+from rich.table import Table
+from rich.text import Text
+
+from appliance.common.text_sanitizing import shown
+
+_ENDLESS = 1_000_000
+
+
+def is_read_by_people() -> bool:
+    """Tell whether standard output is a terminal."""
+    return sys.stdout.isatty()
+
+
+class _Console(Console):
+    """Makes control codes in texts visible, because a text may quote another site or a file."""
+
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        if isinstance(renderable, Text) and (plain := _plain(renderable.plain)) != renderable.plain:
+            renderable = Text(plain, renderable.style, overflow=renderable.overflow, end=renderable.end)
+        return super().render(renderable, options)
+
+
+def _plain(text: str) -> str:
+    return "\n".join(map(shown, text.split("\n")))
+
+
+def console() -> Console:
+    """Return the console for standard output."""
+    return _Console(highlight=False, width=None if is_read_by_people() else _ENDLESS)
+
+
+def table(*headings: str, right: tuple[str, ...] = ()) -> Table:
+    """Return an empty table; ``right``: the headings of the columns that are aligned right."""
+    found = Table(box=SIMPLE_HEAD, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    for heading in headings:
+        found.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
+    return found

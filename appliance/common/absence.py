@@ -1,0 +1,74 @@
+"""Why a site does not contribute to a round: a fixed list, so that no site's data can slip into it."""
+
+from collections.abc import Collection, Mapping
+from typing import Literal
+
+from appliance.common.ids import NodeName
+
+Absence = Literal[
+    "down",
+    "stopped",
+    "unreachable",
+    "disk",
+    "storage",
+    "trainer",
+    "task",
+    "approval",
+    "privacy",
+    "hours",
+    "late",
+    "repeated",
+]
+AWAY: tuple[Absence, ...] = ("down", "stopped")
+"""Reasons for an absence that are over once the node is heard again."""
+
+REASONS: dict[Absence, str] = {
+    "down": "down",
+    "stopped": "stopped by its operator",
+    "unreachable": "its mesh port can't be reached",
+    "disk": "its disk is full",
+    "storage": "its disk can't be used",
+    "trainer": "its trainer does not run",
+    "task": "its task failed",
+    "approval": "it has not approved the study",
+    "privacy": "its privacy budget is spent",
+    "hours": "outside its training hours",
+    "late": "it did not finish in time",
+    "repeated": "it was not in the first sum on this model",
+}
+REFUSED = "it has refused the study"
+"""Said in place of "approval" once its operator has decided."""
+
+
+def roll_call(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:
+    """Return a text such as "5 members, 4 updates: not node4 (its disk is full)".
+
+    An update that was refused or got lost has no name here: nobody but its author knows whose it was.
+    """
+    text = f"{members} member{'' if members == 1 else 's'}, {updates} update{'' if updates == 1 else 's'}"
+    if absent:
+        text += f": not {', '.join(f'{node} ({REASONS[why]})' for node, why in sorted(absent.items()))}"
+    nameless = members - updates - len(absent)
+    if nameless > 0:
+        text += f"{', and' if absent else ':'} {nameless} refused or lost on the way"
+    return text
+
+
+def still_training(expected: int, training: Collection[NodeName], kind: str = "train") -> str:
+    """Return a text such as "4 of 5 have finished training, not yet node3"; ``kind``: of the round."""
+    done = "judged the model" if kind == "judge" else "finished training"
+    text = f"{expected - len(training)} of {expected} have {done}"
+    return f"{text}, not yet {listed(training)}" if training else text
+
+
+def listed(nodes: Collection[NodeName], link: str = "and") -> str:
+    """Return names such as "node1, node2 and node3"."""
+    *first, last = sorted(nodes)
+    return f"{', '.join(first)} {link} {last}" if first else last
+
+
+def any_of(nodes: Collection[NodeName], needed: int) -> str:
+    """Return a text such as "2 of node1, node2 and node3"; only the names if all of them are needed."""
+    if needed >= len(nodes):
+        return listed(nodes)
+    return f"{'one' if needed == 1 else needed} of {listed(nodes)}"

@@ -1,0 +1,1 @@
+"""Cryptographic primitives: hybrid encryption, blind RSA signatures and Shamir secret sharing."""

@@ -1,0 +1,48 @@
+"""A secret in shares, of which any ``threshold`` give it back, and fewer tell nothing (Shamir 1979, "How to Share a
+Secret").
+"""
+
+from collections.abc import Mapping
+
+from appliance.common.random import RandomBytes
+
+SHARE_BYTES = 66
+SECRET_BYTES = 32
+_PRIME = 2**521 - 1
+
+
+def deal(secret: bytes, threshold: int, holders: int, random: RandomBytes) -> list[bytes]:
+    """Return a share for each holder; the first one is at x = 1."""
+    polynomial = [int.from_bytes(secret, "big"), *(_element(random) for _ in range(threshold - 1))]
+    return [_value(polynomial, x).to_bytes(SHARE_BYTES, "big") for x in range(1, holders + 1)]
+
+
+def value_at(x: int, shares: Mapping[int, bytes]) -> int:
+    """Return the value at ``x`` of the polynomial through these shares, given by their x. At 0, it is the secret."""
+    total = 0
+    for own, share in shares.items():
+        above, below = 1, 1
+        for other in shares.keys() - {own}:
+            above = above * (x - other) % _PRIME
+            below = below * (own - other) % _PRIME
+        total += int.from_bytes(share, "big") * above * pow(below, -1, _PRIME)
+    return total % _PRIME
+
+
+def combine(shares: Mapping[int, bytes]) -> bytes | None:
+    """Return the secret from as many shares as the threshold; None if one of them must be false."""
+    secret = value_at(0, shares)
+    return secret.to_bytes(SECRET_BYTES, "big") if secret >> (8 * SECRET_BYTES) == 0 else None
+
+
+def _element(random: RandomBytes) -> int:
+    while (element := int.from_bytes(random(SHARE_BYTES), "big") & _PRIME) == _PRIME:
+        pass
+    return element
+
+
+def _value(polynomial: list[int], x: int) -> int:
+    value = 0
+    for coefficient in reversed(polynomial):
+        value = (value * x + coefficient) % _PRIME
+    return value

@@ -1,0 +1,116 @@
+"""Listeners that no client can block: if there are too many connections, the oldest ones are ended."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import AsyncIterator, Iterable, Iterator
+from pathlib import Path
+from typing import cast
+
+from aiohttp import web
+from aiohttp.typedefs import Middleware
+
+from appliance.common.errors import OperatorError
+from appliance.http.unix import address
+
+MOST_CONNECTIONS = 64
+"""For each listener. Browsers and Prometheus connect again by themselves after their connection was ended."""
+IDLE_S = 60.0
+BODY_LIMIT = 4096
+_BACKLOG = 64
+
+
+def _is_not_shutdown_race(record: logging.LogRecord) -> bool:
+    """aiohttp reports an InvalidStateError if a handler ends just when ``shutdown_timeout`` expires."""
+    is_invalid_state = record.exc_info is not None and record.exc_info[0] is asyncio.InvalidStateError
+    return not (is_invalid_state and record.msg == "Unhandled exception")
+
+
+_server_log = logging.getLogger("aiohttp.server.local")
+_server_log.addFilter(_is_not_shutdown_race)
+
+
+def tcp_listener(key: str, host: str, port: int) -> socket.socket:
+    """Return a listening socket. Raises OperatorError, which names the configuration's ``key``."""
+    try:
+        family, _, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        return socket.create_server(place, family=family, backlog=_BACKLOG)
+    except OSError as error:
+        number = error.errno or 0  # negative if the name can't be resolved
+        reason = os.strerror(number) if number > 0 else error.strerror or str(error)
+        raise OperatorError(
+            f"{key}: {host}:{port} can't be opened ({reason}); end what uses it or choose another port"
+        ) from None
+
+
+@contextlib.contextmanager
+def unix_listener(place: Path) -> Iterator[socket.socket]:
+    """Yield a listening Unix socket that its user and group may open.
+
+    The caller has locked the node's state, so an existing socket is from a killed node, and is replaced.
+    """
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        with address(place) as path:
+            _remove(path)
+            listener.bind(path)
+            os.chmod(path, 0o660)
+            listener.listen(_BACKLOG)
+            try:
+                yield listener
+            finally:
+                _remove(path)
+    finally:
+        listener.close()
+
+
+def _remove(path: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)
+
+
+@contextlib.asynccontextmanager
+async def served(
+    listener: socket.socket,
+    routes: Iterable[web.AbstractRouteDef],
+    *middlewares: Middleware,
+    largest: int = BODY_LIMIT,
+    may_wait: bool = False,
+) -> AsyncIterator[None]:
+    """Serve the routes on a listener as long as the context lasts; then close the listener.
+
+    Args:
+        largest: the most bytes of a request that are read into memory.
+        may_wait: whether answers may take long. An answer is cancelled when its client disconnects.
+    """
+    application = web.Application(client_max_size=largest, middlewares=middlewares)
+    application.add_routes(routes)
+    runner = web.AppRunner(
+        application,
+        access_log=None,
+        logger=_server_log,
+        shutdown_timeout=0.01 if may_wait else 1.0,  # for aiohttp, 0 means for ever
+        keepalive_timeout=IDLE_S,
+        handler_cancellation=may_wait,
+    )
+    await runner.setup()
+    server = cast(web.Server, runner.server)
+
+    def make_room() -> asyncio.BaseProtocol:
+        connections = server.connections
+        for oldest in connections[: max(0, len(connections) + 1 - MOST_CONNECTIONS)]:
+            if oldest.transport is not None:
+                oldest.transport.abort()
+        return server()
+
+    accepting = await asyncio.get_running_loop().create_server(make_room, sock=listener, backlog=_BACKLOG)
+    try:
+        yield
+    finally:
+        # A connection that asyncio has just accepted when its server closes would stay open (CPython issue 109564).
+        asyncio.get_running_loop().remove_reader(listener)
+        await asyncio.sleep(0)
+        accepting.close()
+        await runner.cleanup()

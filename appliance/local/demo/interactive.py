@@ -1,0 +1,233 @@
+"""The demonstration's own web server: shows the console of any running node, with a button that kills the leader."""
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+import webbrowser
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from functools import partial
+from urllib.parse import urlsplit
+
+import aiohttp
+from aiohttp import web
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.http.server import served, tcp_listener
+from appliance.local.cluster import LocalCluster, NodeProcess
+from appliance.local.cluster_checks import statuses, until
+from appliance.operator.console import page
+from appliance.operator.server import LOOPBACK, refuse_foreign_pages
+from appliance.operator.views import Status
+
+# Runs a cluster for visitors, who may kill its leader as often as they like: each dead node is started again.
+
+
+BACK_AFTER_S = 15.0
+"""A dead node is started after this time, if no visitor has started it."""
+LOOK_EVERY_S = 0.2
+ELECTED_WITHIN_S = 20.0
+
+
+class Keeper:
+    """Kills and starts the nodes of a cluster. Its methods run on one event loop, in the main thread."""
+
+    def __init__(self, cluster: LocalCluster, say: Callable[[str], None]) -> None:
+        """``say`` shows a sentence to the user who started the demonstration."""
+        self._cluster = cluster
+        self._say = say
+        self._dead_since: dict[NodeName, float] = {}
+        self._started: dict[NodeName, float] = {}
+
+    def living(self) -> list[NodeProcess]:
+        """Return the running nodes. The one that has run for the longest time is first."""
+        running = [node for node in self._cluster.nodes if node.is_running]
+        return sorted(running, key=lambda node: self._started.get(node.name, 0.0))
+
+    async def keep(self) -> None:
+        """Start each node again that has been dead for some seconds. Never returns."""
+        while True:
+            now = time.monotonic()
+            for node in self._cluster.nodes:
+                if node.is_running:
+                    self._dead_since.pop(node.name, None)
+                elif now - self._dead_since.setdefault(node.name, now) > BACK_AFTER_S:
+                    self.start(node.name)
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def start(self, name: NodeName) -> None:
+        """Start a node if it does not run. Raises OperatorError if no node has this name."""
+        node = next((node for node in self._cluster.nodes if node.name == name), None)
+        if node is None:
+            raise OperatorError(f"there is no node {name}")
+        if not node.is_running:
+            node.start()
+            self._started[name] = time.monotonic()
+            self._dead_since.pop(name, None)
+            self._say(f"{name} is started again")
+
+    async def kill_leader(self) -> str:
+        """Kill the leader with SIGKILL; return a sentence that says which node took over, and how fast.
+
+        Raises:
+            OperatorError: there is no leader, or too few nodes would be left to elect another one.
+        """
+        seen = await asyncio.to_thread(statuses, self.living())
+        leader = self._leader(seen)
+        needed = len(self._cluster.nodes) // 2 + 1
+        if len(seen) <= needed:
+            raise OperatorError(
+                f"{leader.name} was spared: {len(seen)} of {len(self._cluster.nodes)} nodes are up, and {needed} must "
+                "be. The others come back in some seconds."
+            )
+        term = max(status.term for status in seen)
+        killed = time.monotonic()
+        leader.kill()
+        self._say(f"{leader.name}, the leader, is killed")
+        found = partial(self._successor, term)
+        successor = await asyncio.to_thread(until, found, "a new leader", ELECTED_WITHIN_S)
+        text = f"{successor} took over {time.monotonic() - killed:.2f} s after {leader.name} was killed."
+        self._say(text)
+        return text
+
+    def _leader(self, seen: list[Status]) -> NodeProcess:
+        newest = max((status for status in seen if status.leader), key=lambda status: status.term, default=None)
+        leader = None if newest is None or newest.leader is None else self._cluster[newest.leader]
+        if leader is None or not leader.is_running:
+            raise OperatorError("Nobody leads now: wait for the election.")
+        return leader
+
+    def _successor(self, term: int) -> NodeName | None:
+        """Return the leader of a later term."""
+        return next((status.leader for status in statuses(self.living()) if status.term > term and status.leader), None)
+
+
+PORT = 7070
+"""Easy to remember. If it is not free, another port is used."""
+RETRY_S = 0.05
+SILENT_S = 4.0
+"""A node that is silent for longer is dead: it sends an event every two seconds."""
+LONGEST_EVENT = 1 << 20
+
+
+@contextlib.asynccontextmanager
+async def front(keeper: Keeper) -> AsyncIterator[str]:
+    """Serve the page as long as the context lasts; yield its address."""
+    try:
+        listener = tcp_listener("the page's port", LOOPBACK, PORT)
+    except OperatorError:
+        listener = tcp_listener("the page's port", LOOPBACK, 0)
+    timeout = aiohttp.ClientTimeout(total=None, sock_read=SILENT_S)
+    async with aiohttp.ClientSession(timeout=timeout, read_bufsize=LONGEST_EVENT) as session:
+        nodes = _Nodes(keeper, session)
+        routes = [
+            *page(is_demo=True),
+            web.get("/v1/events", nodes.events),
+            web.get("/{path:v1/.+|metrics|healthz}", nodes.read),
+            *_orders(keeper),
+        ]
+        async with served(listener, routes, refuse_foreign_pages):
+            yield f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+
+
+def _orders(keeper: Keeper) -> list[web.RouteDef]:
+    """Return the routes of the page's two buttons. Each answers with a sentence for the visitor."""
+
+    async def kill(_: web.Request) -> web.Response:
+        try:
+            return web.Response(text=await keeper.kill_leader())
+        except OperatorError as error:
+            return web.Response(status=409, text=str(error))
+
+    async def start(request: web.Request) -> web.Response:
+        try:
+            keeper.start(request.match_info["node"])
+        except OperatorError as error:
+            return web.Response(status=404, text=str(error))
+        return web.Response(status=202)
+
+    return [web.post("/demo/kill", kill), web.post("/demo/start/{node}", start)]
+
+
+class _Nodes:
+    """Forwards requests to a running node. If that node dies, to another one."""
+
+    def __init__(self, keeper: Keeper, session: aiohttp.ClientSession) -> None:
+        self._keeper = keeper
+        self._session = session
+
+    async def events(self, request: web.Request) -> web.StreamResponse:
+        """Send events to a page until it is closed."""
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-cache"})
+        await response.prepare(request)
+        async with contextlib.aclosing(self._all_events()) as events:
+            with contextlib.suppress(ConnectionError):  # the page is closed
+                async for event in events:
+                    await response.write(event)
+        return response
+
+    async def _all_events(self) -> AsyncGenerator[bytes]:
+        while True:
+            for node in self._keeper.living():
+                async with contextlib.aclosing(self._events_of(node)) as events:
+                    async for event in events:
+                        yield event
+            await asyncio.sleep(RETRY_S)
+
+    async def _events_of(self, node: NodeProcess) -> AsyncGenerator[bytes]:
+        """Yield a node's events until it dies. Drop an incomplete one, which would corrupt the next node's first."""
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+            async with self._session.get(f"{_address(node)}/v1/events") as answer:
+                while answer.ok and (event := await answer.content.readuntil(b"\n\n")).endswith(b"\n\n"):
+                    yield event
+
+    async def read(self, request: web.Request) -> web.Response:
+        """Return the answer of the first node that answers."""
+        for node in self._keeper.living():
+            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+                async with self._session.get(_address(node) + request.path_qs) as answer:
+                    return web.Response(
+                        status=answer.status,
+                        body=await answer.read(),
+                        headers={"Content-Type": answer.headers["Content-Type"]},
+                    )
+        return web.Response(status=503, text="no node answers yet\n")
+
+
+def _address(node: NodeProcess) -> str:
+    return f"http://{LOOPBACK}:{node.config.operator.port}"
+
+
+# The demonstration that stays: a cluster to play with, until Ctrl-C.
+
+
+async def stay(cluster: LocalCluster, say: Callable[[str], None]) -> None:
+    """Serve the page and keep the cluster's nodes alive. Never returns; ``say`` shows a line to the user."""
+    keeper = Keeper(cluster, say)
+    async with front(keeper) as address:
+        say(invitation(address, os.environ))
+        if has_display(os.environ):
+            threading.Thread(target=webbrowser.open, args=(address,), daemon=True).start()
+        await keeper.keep()
+
+
+def invitation(address: str, environment: Mapping[str, str]) -> str:
+    """Return the page's address, and how to open it from the user's own machine."""
+    lines = [
+        "",
+        f"    {address}",
+        "",
+        "Kill the leader on this page, and watch training go on.",
+        f"A dead node comes back by itself after {BACK_AFTER_S:.0f} s. Ctrl-C ends everything.",
+    ]
+    if connection := environment.get("SSH_CONNECTION"):
+        place, host = urlsplit(address), connection.split()[2]
+        lines.append(f"On your own machine, first run: ssh -L {place.port}:{place.netloc} {host}")
+    return "\n".join([*lines, ""])
+
+
+def has_display(environment: Mapping[str, str]) -> bool:
+    """Tell whether a browser can open a window for the user."""
+    return bool(environment.get("DISPLAY") or environment.get("WAYLAND_DISPLAY"))

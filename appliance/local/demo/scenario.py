@@ -1,0 +1,274 @@
+"""The demonstration's steps, in order: each waits for its result with a timeout, and fails with one sentence."""
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, Round
+from appliance.common.settings import Data, Delivery, Privacy, Rounds, Training
+from appliance.config.cluster_init import ClusterPlan, privacy_for
+from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
+from appliance.local.cluster_checks import all_have, elections, fullest, trains_again, until
+from appliance.local.timeline import Timeline
+from appliance.operator.client import NodeApi
+from appliance.operator.views import LineageEntry, Status, UpdateView
+
+# The clusters of the demonstration, with their data and training settings.
+
+
+PAPERS = Privacy("sealed", trusted_sites=True)
+"""The paper's exchange: each leader reads every update."""
+
+
+def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> ClusterPlan:
+    """Return a cluster on free ports.
+
+    Args:
+        mnist: the folder with MNIST; None: the digits that ship with the package.
+        stays: a cluster for visitors: a round takes about three seconds, and the accuracy rises for minutes. Its nodes
+            hide their updates, as in clusters from ``init``. Otherwise the exchange is the paper's.
+    """
+    rounds = Rounds(interval_s=0.0, deadline_s=60.0)
+    privacy, delivery = PAPERS, Delivery(window_s=0.2)
+    if stays:
+        rounds = Rounds(interval_s=3.0, deadline_s=20.0)
+        privacy, delivery = privacy_for(nodes), Delivery()
+        training = Training(epochs=1, batch_size=32, learning_rate=1e-5)
+    elif mnist:
+        training = Training()
+    else:
+        # The digits are few. Many epochs make a round long enough to watch, and to kill its leader.
+        training = Training(epochs=15, batch_size=32)
+    return ClusterPlan(
+        nodes=nodes,
+        base_port=free_base_port(nodes),
+        name="demo",
+        data=Data(source="mnist" if mnist else "digits", path=mnist),
+        rounds=rounds,
+        training=training,
+        delivery=delivery,
+        privacy=privacy,
+    )
+
+
+T = TypeVar("T")
+
+POLL_S = 0.05
+WITHIN_S = 120.0
+"""The timeout for each step and each round: twice as long as a round of the demonstration may take."""
+ROUNDS_BEFORE_KILL = 2
+
+_COUNTED = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
+
+
+class Display(Protocol):
+    """Shows the demonstration."""
+
+    def say(self, text: str, *, loud: bool = False) -> None:
+        """Show an event permanently; ``loud``: it is an important one."""
+
+    def show(self, states: dict[NodeName, Status | None]) -> None:
+        """Show the nodes' present states, in place of the former ones."""
+
+
+class Story:
+    """One run of the demonstration. ``perform`` raises OperatorError, with one sentence, as soon as a step fails."""
+
+    def __init__(self, cluster: LocalCluster, rounds: int, display: Display) -> None:
+        """``rounds``: how many rounds must be committed, including those with the kill and the resignation."""
+        self._cluster = cluster
+        self._rounds = rounds
+        self._display = display
+        self._pool = ThreadPoolExecutor(len(cluster.nodes), "poll")
+        self._started = time.monotonic()
+        self._states: dict[NodeName, Status | None] = {}
+        self._version = -1
+        self.timeline = Timeline([node.name for node in cluster.nodes], time.time())
+        self.updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
+        self.lineage: list[LineageEntry] = []
+        self.election_s = self.recovery_s = 0.0
+        self.killed_in_round = 0
+
+    def perform(self) -> None:
+        """Run all steps."""
+        leader = self._until("a leader", self._agreed_leader)
+        self._display.say(f"{leader} is elected leader and becomes the aggregator")
+        self.wait_for_round(ROUNDS_BEFORE_KILL)
+        victim = self._kill_leader_in_mid_round()
+        self._recover()
+        self._restart(victim)
+        self._resign()
+        self.wait_for_round(self._rounds)
+        self._until(f"{self._rounds} rounds on every node", self.is_over)
+        self.check_lineages()
+        for node in self._cluster.nodes:
+            self._collect_elections(node)
+        self._stop()
+
+    # --- acts --------------------------------------------------------------------------------------------------------
+
+    def _kill_leader_in_mid_round(self) -> NodeProcess:
+        """Kill the leader while it has some updates of a round, and waits for others."""
+
+        def caught() -> tuple[NodeProcess, int, int] | None:
+            name = self._agreed_leader()
+            if name is None:
+                return None
+            status = self._cluster[name].status()
+            waits = [] if status is None else [_COUNTED.match(wait.reason) for wait in status.waiting]
+            counts = [(int(match[1]), int(match[2])) for match in waits if match]
+            return (self._cluster[name], *counts[0]) if counts and counts[0][1] > 0 else None
+
+        victim, round_, counted = self._until("a round with some updates in it", caught)
+        self._collect_elections(victim)
+        at = time.time()
+        victim.kill()
+        self.killed_in_round = round_
+        self.timeline.add(at, victim.name, "dead", f"{victim.name} is killed")
+        members = len(self._cluster.nodes)
+        self._display.say(
+            f"kill -9 {victim.name}, the leader, which has {counted} of {members} updates of round {round_}", loud=True
+        )
+        return victim
+
+    def _recover(self) -> None:
+        """Wait until another node leads, and has committed the open round without any site training twice."""
+        killed = time.monotonic()
+        round_ = self.killed_in_round
+        leader = self._until("a new leader", self._agreed_leader)
+        self.election_s = time.monotonic() - killed
+        self._display.say(f"{leader} leads after {self.election_s:.2f} s, and opens round {round_} again", loud=True)
+        self.wait_for_round(round_)
+        self.recovery_s = time.monotonic() - killed
+        self._display.say(f"that is {self.recovery_s:.2f} s after the kill: nothing is lost", loud=True)
+
+    def _restart(self, victim: NodeProcess) -> None:
+        victim.start()
+        self.timeline.add(time.time(), victim.name, "follower", f"{victim.name} is restarted")
+        self._display.say(f"{victim.name} is started again")
+
+        def caught_up() -> bool:
+            newest = self._newest_model()
+            state = self._states.get(victim.name)
+            return newest is not None and newest.updates == len(self._cluster.nodes) and state is not None
+
+        self._until(f"{victim.name} taking part again", caught_up)
+        self._display.say(f"{victim.name} has caught up and takes part")
+
+    def _resign(self) -> None:
+        """Ask the leader to resign, as an operator would, and wait until another node leads."""
+        before = self._until("a leader", self._agreed_leader)
+        self.timeline.add(time.time(), before, "leader", f"{before} resigns")
+        NodeApi(self._cluster[before].config.state).resign()
+        self._display.say(f"{before} is asked to resign")
+
+        def successor() -> NodeName | None:
+            leader = self._agreed_leader()
+            return leader if leader != before else None
+
+        after = self._until("another leader", successor)
+        self._display.say(f"{after} leads now")
+
+    def is_over(self) -> bool:
+        """Tell whether every node's last status has all rounds, and Table I is complete for one of them."""
+        return all_have(self._rounds, self._states.values()) and self.table_round() is not None
+
+    def table_round(self) -> Round | None:
+        """Return the newest judged round for which every node's update was seen. Table I shows this round."""
+        self._newest_model()
+        judged = {model.round for model in self.lineage if model.metrics is not None}
+        complete = {round_ for round_, updates in self.updates.items() if len(updates) == len(self._cluster.nodes)}
+        return max(judged & complete, default=None)
+
+    def check_lineages(self) -> None:
+        """Raise OperatorError unless all nodes have the same lineage, as far as each knows it."""
+        lineages = {node.name: node.lineage() for node in self._cluster.nodes}
+        shortest = min(len(lineage) for lineage in lineages.values())
+        self.lineage = fullest(lineages.values())
+        for name, lineage in lineages.items():
+            if any(model.digest != other.digest for model, other in zip(lineage, self.lineage, strict=False)):
+                raise OperatorError(f"the lineage of {name} is another one than the others'")
+        if shortest <= self._rounds:
+            raise OperatorError(f"a node knows only {shortest - 1} of {self._rounds} rounds")
+
+    def _stop(self) -> None:
+        codes = self._cluster.stop()
+        wrong = {name: code for name, code in codes.items() if code != 0}
+        if wrong:
+            raise OperatorError(f"these nodes did not end cleanly: {wrong}")
+        self._display.say("all nodes have stopped")
+
+    # --- watching ----------------------------------------------------------------------------------------------------
+
+    def wait_for_round(self, last: Round) -> None:
+        """Wait until this round is committed. Each round has its own timeout: the total depends on the machine."""
+        while self._version < last:
+            following = self._version + 1
+            self._until(f"round {following}", lambda: self._version >= following)  # noqa: B023 - asked at once
+
+    def _until(self, what: str, condition: Callable[[], T | None]) -> T:
+        """Poll all nodes until the condition returns a result; return that."""
+
+        def polled() -> T | None:
+            self.poll()
+            return condition()
+
+        return until(polled, what, WITHIN_S, POLL_S)
+
+    def poll(self) -> None:
+        """Read the status of all nodes once; show it, and new events."""
+        nodes = self._cluster.nodes
+        seen = self._pool.map(lambda node: node.status(), nodes)
+        self._states = dict(zip((node.name for node in nodes), seen, strict=True))
+        for name, state in self._states.items():
+            if state is not None and trains_again(state):
+                raise OperatorError(f"{name} trains twice for round {state.round}: its update was not kept")
+            if state is not None and state.update is not None:
+                self.updates[state.update.round][name] = state.update
+        self._display.show(self._states)
+        newest = self._newest_model()
+        if newest is not None and newest.version > self._version:
+            self._version = newest.version
+            text = f"round {newest.round} is committed: {newest.updates} of {newest.members} updates"
+            if newest.version:
+                text += f"; version {newest.version - 1} has {self.lineage[-2].accuracy:.2%} right"
+            else:
+                text = "the first model is made, version 0"
+            self._display.say(text)
+
+    def _newest_model(self) -> LineageEntry | None:
+        """Return the newest committed model that any node has in its lineage."""
+        versions = {
+            state.model.version: name for name, state in self._states.items() if state is not None and state.model
+        }
+        if not versions:
+            return None
+        if max(versions) == self._version and self.lineage:
+            return self.lineage[-1]
+        try:
+            self.lineage = self._cluster[versions[max(versions)]].lineage()
+        except OperatorError:
+            return None  # it died just now
+        return self.lineage[-1] if self.lineage else None
+
+    def _agreed_leader(self) -> NodeName | None:
+        """Return the leader that all running nodes follow; None while they don't agree."""
+        leaders = {state.leader for state in self._states.values() if state is not None}
+        running = {node.name for node in self._cluster.nodes if node.is_running}
+        answered = {name for name, state in self._states.items() if state is not None}
+        if len(leaders) != 1 or answered != running:
+            return None
+        leader = leaders.pop()
+        return leader if leader in running else None
+
+    def _collect_elections(self, node: NodeProcess) -> None:
+        self.timeline.add_elections(node.name, elections(node))
+
+    def close(self) -> None:
+        """End the polling threads."""
+        self._pool.shutdown(wait=False, cancel_futures=True)

@@ -1,0 +1,297 @@
+"""Ways to a peer that takes no connection from here: it calls back, or a third member passes bytes on unread.
+
+A node that wants a connection sends a ticket on a lane, and gets it back on a connection that the other side opens:
+
+    a -> b   CALL ticket          ``b`` dials ``a``: "ticket". They go on as if ``a`` had dialled
+    a -> r   dials: "ticket, b"   r -> b   CALL ticket, passed on     ``b`` dials ``r``: "ticket", and r joins the two
+
+Through ``r`` goes a TLS connection between ``a`` and ``b``, so ``r`` reads and changes nothing.
+"""
+
+import asyncio
+import contextlib
+import secrets
+import socket
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Member
+from appliance.mesh.dialer import Dialler
+from appliance.mesh.fault_log import PeerFaultLog
+from appliance.pki.identity import PASS, POST
+
+# A connection between two owners: the bytes that come meanwhile are kept for the next owner.
+
+
+_MOST_BYTES = 64 * 1024
+
+
+class BufferedConnection(asyncio.Protocol):
+    """Keeps the bytes that come until somebody takes the connection over.
+
+    Attributes:
+        transport: the connection, once it is made.
+    """
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport
+        self._content = bytearray()
+        self._news = asyncio.Event()
+        self._is_made = self._is_lost = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """The connection begins (asyncio.Protocol)."""
+        self.transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
+        self._is_made = True
+        self.data_received(b"")  # inside another TLS connection, the first bytes can come before this
+
+    def data_received(self, data: bytes) -> None:
+        """Keep the bytes (asyncio.Protocol)."""
+        self._content += data
+        self._news.set()
+        if self._is_made and len(self._content) > _MOST_BYTES:
+            self.transport.pause_reading()
+
+    def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 - asyncio's signature
+        """The connection has ended (asyncio.Protocol)."""
+        self._is_lost = True
+        self._news.set()
+
+    async def take(self, count: int) -> bytes:
+        """Return the next bytes. Raises ConnectionError if the connection ends before."""
+        while len(self._content) < count:
+            if self._is_lost:
+                raise ConnectionResetError("it hung up")
+            self._news.clear()
+            await self._news.wait()
+        taken = bytes(self._content[:count])
+        del self._content[:count]
+        return taken
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Give the connection to its next owner, with what has come. Raises ConnectionError if it has ended."""
+        if self._is_lost:
+            raise ConnectionResetError("it hung up")
+        transport = self.transport
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        owner = transport.get_protocol()  # the next one may have passed it on
+        if self._content and isinstance(owner, asyncio.Protocol):
+            owner.data_received(bytes(self._content))
+        transport.resume_reading()
+
+
+TICKET_BYTES = 16
+ANSWER_WITHIN_S = 5.0
+PASSED_ON = 256
+"""Connections that this node passes on at the same time, at most."""
+_EACH = 64
+"""How many of these one member may have; and how many calls of one peer are answered at the same time."""
+_THROUGH = b"through"
+_UNHEARD_MS = 30_000
+_TCP_USER_TIMEOUT = 18
+
+Serve = Callable[[BufferedConnection, NodeName], None]
+"""Takes a connection on which a peer sends the requests, and the member that passes it on, or an empty string."""
+
+
+class RelayHost(Protocol):
+    """What the lanes do for ``Relay``."""
+
+    def place(self, peer: NodeName) -> Member:
+        """Return where a member is reached. Raises ConnectionAbortedError if it has just left."""
+
+    def call(self, peer: NodeName, content: bytes) -> None:
+        """Send a ``CALL`` to a peer that dials this node. Raises ConnectionError if it does not."""
+
+    def relays_to(self, peer: NodeName) -> list[NodeName]:
+        """Return the members that can pass bytes on to a peer."""
+
+
+class _Pipe(asyncio.Protocol):
+    """Writes the bytes that come to another connection, no faster than that one takes them."""
+
+    def __init__(self, other: asyncio.Transport, ended: Callable[[], None]) -> None:
+        self._other = other
+        self._ended = ended
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        channel = transport.get_extra_info("socket")
+        if channel is not None:
+            with contextlib.suppress(OSError):
+                channel.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, _UNHEARD_MS)
+
+    def data_received(self, data: bytes) -> None:
+        self._other.write(data)
+
+    def pause_writing(self) -> None:
+        self._other.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._other.resume_reading()
+
+    def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 - asyncio's signature
+        self._other.close()
+        self._ended()
+
+
+class Relay:
+    """Its methods run on the event loop.
+
+    Args:
+        serve: see ``Serve``.
+    """
+
+    def __init__(self, lanes: RelayHost, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
+        self._lanes = lanes
+        self._dialler = dialler
+        self._complaints = complaints
+        self._serve = serve
+        self._wanted: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
+        self._passed_on: Counter[NodeName] = Counter()
+        self._ends: set[asyncio.Transport] = set()
+        self._answering: Counter[NodeName] = Counter()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def close(self) -> None:
+        """Answer nobody and pass nothing on any more."""
+        for end in list(self._ends):
+            end.abort()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # --- who wants a connection --------------------------------------------------------------------------------------
+
+    async def open(self, peer: NodeName) -> BufferedConnection:
+        """Return a connection on which this node asks and the peer answers. Raises OSError if there is no way."""
+        with contextlib.suppress(ConnectionError):
+            return await self._call(peer, secrets.token_bytes(TICKET_BYTES))
+        for third in self._lanes.relays_to(peer):
+            with contextlib.suppress(OSError):
+                return await self.through(third, peer, POST)
+        raise ConnectionRefusedError("no member passes anything on to it")
+
+    async def through(self, third: NodeName, peer: NodeName, kind: str) -> BufferedConnection:
+        """Return a connection to a peer that a third member passes on. Raises OSError."""
+        ticket = secrets.token_bytes(TICKET_BYTES)
+        outer, inner = await self._dial(third, ticket, peer), BufferedConnection()
+        try:
+            inner.connection_made(await self._dialler.within(outer, inner, kind, peer))
+        except BaseException:
+            outer.abort()
+            raise
+        return inner
+
+    async def _call(self, peer: NodeName, ticket: bytes, about: bytes = b"") -> BufferedConnection:
+        """Have a peer dial this node, and wait for it. Raises OSError."""
+        answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
+        self._wanted[ticket] = peer, answer
+        try:
+            self._lanes.call(peer, ticket + about)
+            async with asyncio.timeout(ANSWER_WITHIN_S):
+                return await answer
+        finally:
+            del self._wanted[ticket]
+
+    async def _dial(self, to: NodeName, ticket: bytes, peer: NodeName = "") -> asyncio.Transport:
+        transport = await self._dialler.dial(to, self._lanes.place(to), PASS, BufferedConnection())
+        name = peer.encode()
+        transport.write(ticket + bytes([len(name)]) + name)
+        return transport
+
+    # --- who is wanted -----------------------------------------------------------------------------------------------
+
+    def called(self, caller: NodeName, content: bytes) -> None:
+        """A peer asks to be dialled. Raises RemoteError if the content is not valid."""
+        ticket, about = content[:TICKET_BYTES], content[TICKET_BYTES:]
+        if len(ticket) < TICKET_BYTES or about not in {b"", _THROUGH}:
+            raise RemoteError("asks to be dialled in a way that can't be read")
+        if self._answering[caller] >= _EACH:
+            raise RemoteError("asks to be dialled too often")
+        self._answering[caller] += 1
+        task = self._begin(self._answer(ticket, caller, is_passed_on=bool(about)))
+        task.add_done_callback(lambda _: self._answering.subtract([caller]))
+
+    async def _answer(self, ticket: bytes, caller: NodeName, *, is_passed_on: bool) -> None:
+        transport = await self._dial(caller, ticket)
+        held = transport.get_protocol()
+        assert isinstance(held, BufferedConnection)  # noqa: S101 - see _dial
+        try:
+            if is_passed_on:
+                inner = BufferedConnection()
+                inner.connection_made(await self._dialler.within(transport, inner, POST, None))
+                held = inner
+            self._serve(held, caller if is_passed_on else "")
+        except BaseException:
+            transport.abort()
+            raise
+
+    # --- who is dialled ----------------------------------------------------------------------------------------------
+
+    def accept(self, peer: NodeName, transport: asyncio.Transport) -> None:
+        """A member has dialled with a ticket."""
+        held = BufferedConnection()
+        transport.set_protocol(held)
+        held.connection_made(transport)
+        task = self._begin(self._receive(peer, held))
+        task.add_done_callback(lambda done: transport.abort() if done.cancelled() else None)
+
+    async def _receive(self, peer: NodeName, held: BufferedConnection) -> None:
+        try:
+            async with asyncio.timeout(ANSWER_WITHIN_S):
+                ticket = await held.take(TICKET_BYTES)
+                (length,) = await held.take(1)
+                wanted = (await held.take(length)).decode(errors="replace")
+            if wanted:
+                await self._join(peer, held, ticket, wanted)
+                return
+            called, answer = self._wanted.get(ticket, ("", None))
+            if answer is None or answer.done() or called != peer:
+                self._complaints.say(peer, "brought a ticket for a connection that nobody waits for")
+                raise ConnectionRefusedError
+            answer.set_result(held)
+        except BaseException:
+            held.transport.abort()
+            raise
+
+    async def _join(self, peer: NodeName, held: BufferedConnection, ticket: bytes, wanted: NodeName) -> None:
+        """Join a member's connection with that of the one it wants. Raises OSError."""
+        if self._passed_on.total() >= PASSED_ON or self._passed_on[peer] >= _EACH:
+            self._complaints.say(peer, f"wants more passed on than the {_EACH} connections that it may have")
+            raise ConnectionRefusedError
+        if ticket in self._wanted:
+            raise ConnectionRefusedError
+        self._passed_on[peer] += 1
+        self._ends.add(held.transport)
+
+        def ended() -> None:
+            if held.transport in self._ends:
+                self._ends.remove(held.transport)
+                self._passed_on[peer] -= 1
+
+        try:
+            other = await self._call(wanted, ticket, _THROUGH)
+            try:
+                other.hand_over(_Pipe(held.transport, ended))
+                held.hand_over(_Pipe(other.transport, ended))
+            except OSError:
+                other.transport.abort()
+                raise
+        except BaseException:
+            ended()
+            raise
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        async def quietly() -> None:
+            with contextlib.suppress(OSError):  # the side that waits asks again, or asks another member
+                await work
+
+        task = asyncio.get_running_loop().create_task(quietly())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: work.close())  # a task that is cancelled before its start never awaits it
+        return task

@@ -1,0 +1,151 @@
+"""Connects the validator to consensus: supplies this node's observations, and acts on entries that nobody signs."""
+
+import logging
+from collections.abc import Callable
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Digest, Monotonic, Term
+from appliance.common.log_throttle import Throttle
+from appliance.common.model_metadata import GlobalModel, MaskedSum
+from appliance.common.settings import Cluster
+from appliance.node.core import NodeCore
+from appliance.node.executor import Executor
+from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
+from appliance.node.services import Services
+from appliance.pki.request_signing import check, is_current
+from appliance.protocol.log_entries import read_entry
+from appliance.protocol.requests import SignedRequest
+from appliance.raft.messages import Index
+from appliance.raft.proposal import Objection, Proposal
+from appliance.validation.context import Observations
+from appliance.validation.validator import is_well_formed, validate
+
+FETCH_EVERY_S = 5.0
+COMMIT_TIMEOUT_S = 15.0
+"""In addition to the time for two transfers of a model. After it the leader is replaced, and its successor drops the
+entries that have no quorum certificate."""
+REPORT_AFTER_S = 5.0
+LOG_INTERVAL_S = 60.0
+
+log = logging.getLogger(__name__)
+
+
+class ValidationHandler:
+    """Its methods run on the event loop.
+
+    Args:
+        fetch: begins to get a model's bytes from the leader.
+    """
+
+    def __init__(
+        self,
+        core: NodeCore,
+        shells: Services,
+        errands: Executor,
+        cluster: Cluster,
+        sums: SecAggParticipantHandler,
+        *,
+        fetch: Callable[[Digest], None],
+    ) -> None:
+        self._core = core
+        self._shells = shells
+        self._errands = errands
+        self._cluster = cluster
+        self._sums = sums
+        self._fetch = fetch
+        self._fetched = Throttle(FETCH_EVERY_S)
+        self._logged = Throttle(LOG_INTERVAL_S)
+        self._objection: tuple[Term, Objection] | None = None
+        self._is_opposed = False
+        self._position: tuple[Term, Index] = 0, 0
+        self._stalled_since = shells.clock()
+
+    def accepts(self, data: bytes) -> bool:
+        """As ``Application.accepts``."""
+        return is_well_formed(data, self.has_signed)
+
+    def has_signed(self, demanded: SignedRequest) -> bool:
+        """Tell whether a request is signed by the site in whose name it is made."""
+        try:
+            check(demanded, self._shells.credentials.trust, self._cluster.name)
+        except RemoteError:
+            return False
+        return True
+
+    def _is_current(self, demanded: SignedRequest) -> bool:
+        return is_current(demanded, self._shells.credentials.trust, self._shells.wall())
+
+    def may_propose(self, demanded: SignedRequest) -> bool:
+        """Tell whether followers can be expected to accept a request's signature."""
+        return self.has_signed(demanded) and self._is_current(demanded)
+
+    def validate(self, proposal: Proposal) -> Objection | None:
+        """As ``Application.validate``."""
+        core, now = self._core, self._shells.clock()
+        local = Observations(
+            node=core.node,
+            is_signed=self.has_signed,
+            is_current=self._is_current,
+            founding_protocol=self._cluster.founding_protocol,
+            stored=core.stored,
+            live=self._shells.consensus.live_peers(),
+            cohort=self._sums.verified_cohort,
+            unmasked=self._sums.unmasked,
+            update=core.participant.kept,
+            waited_s=now - core.advanced_at,
+        )
+        objection = validate(proposal, core.studies, local)
+        if proposal.leader == core.node:
+            return objection
+        self._objection = None if objection is None else (proposal.term, objection)
+        if objection is not None and not objection.is_invalid:
+            self._fetch_missing(proposal, objection.index, now)
+        elif objection is not None and self._logged.allows(proposal.term, now):
+            text = "this node rejects entry %d of the leader %s: %s"
+            log.warning(text, objection.index, proposal.leader, objection.reason, extra={"peer": proposal.leader})
+        return objection
+
+    def _fetch_missing(self, proposal: Proposal, index: Index, now: Monotonic) -> None:
+        entry = next(each for each in proposal.entries if each.index == index)
+        found = read_entry(entry.data) if entry.kind == "data" else None
+        masked = self._core.studies.locked
+        if not isinstance(found, GlobalModel | MaskedSum):
+            return
+        needed = (found.digest,) if masked is None else (masked.base, masked.digest, found.digest)
+        missing = next((digest for digest in needed if digest not in self._core.stored), None)
+        if missing is not None and self._fetched.allows(missing, now):
+            self._fetch(missing)
+
+    def tick(self) -> None:
+        """Replace a leader whose entries are invalid, or are not committed in time."""
+        status, now = self._shells.consensus.status(), self._shells.clock()
+        position = status.term, status.commit_index
+        if position != self._position or status.commit_index >= status.last_index:
+            self._position, self._stalled_since = position, now
+        if self._objection and (self._objection[0], self._objection[1].index) <= position:
+            self._objection = None
+        is_late = now - self._stalled_since >= COMMIT_TIMEOUT_S + 2 * self._core.transfer.seconds
+        was_opposed = self._is_opposed
+        self._is_opposed = self._objection is not None and (is_late or self._objection[1].is_invalid)
+        if self._is_opposed:
+            self._shells.consensus.forsake()
+        elif was_opposed:
+            self._shells.consensus.restore_lease()
+        elif is_late and self._core.leader == self._core.node:
+            self._stalled_since = now
+            log.warning("too few members sign entry %d, so this node resigns; see their logs", position[1] + 1)
+            self._errands.keep(self._resign())
+
+    async def _resign(self) -> None:
+        await self._shells.consensus.resign()
+
+    @property
+    def faults(self) -> dict[str, str]:
+        """Why this node does not sign, for ``status``."""
+        if self._objection is None:
+            return {}
+        objection = self._objection[1]
+        if not objection.is_invalid and self._shells.clock() - self._stalled_since < REPORT_AFTER_S:
+            return {}
+        text = f"this node does not sign entry {objection.index} of the leader {self._core.leader}: {objection.reason}"
+        return {"validation": text}

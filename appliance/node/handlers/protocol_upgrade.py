@@ -1,0 +1,106 @@
+"""Commits the entry with which a protocol's rules begin: in a new cluster, or once all members have signed it."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+import msgspec
+
+from appliance.common.absence import listed
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import NodeName, Term
+from appliance.common.settings import Cluster
+from appliance.node.core import NodeCore
+from appliance.node.executor import Executor
+from appliance.node.services import Services
+from appliance.pki.request_signing import sign
+from appliance.protocol.messages import UpgradeSigned, UpgradeWanted
+from appliance.protocol.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, read_demand
+from appliance.protocol.versioning import PROTOCOL
+
+COLLECT_TIMEOUT_S = 10.0
+RETRY_INTERVAL_S = 0.5
+
+
+class ProtocolUpgradeHandler:
+    """Its methods run on the event loop."""
+
+    def __init__(
+        self,
+        core: NodeCore,
+        shells: Services,
+        errands: Executor,
+        cluster: Cluster,
+        is_signed: Callable[[SignedRequest], bool],
+    ) -> None:
+        self._core = core
+        self._shells = shells
+        self._errands = errands
+        self._cluster = cluster
+        self._is_signed = is_signed
+        self._signatures: dict[NodeName, SignedRequest] = {}
+        self._proposed_in: Term | None = None
+
+    @property
+    def is_founding(self) -> bool:
+        """Whether the log of this new cluster does not state its protocol yet."""
+        return self._core.studies.awaits_protocol(self._cluster.founding_protocol)
+
+    def found(self) -> None:
+        """As the leader of a new cluster, propose its protocol."""
+        if self.is_founding and self._core.is_leading and self._proposed_in != self._core.term:
+            self._proposed_in = self._core.term
+            self._errands.keep(self._found())
+
+    async def _found(self) -> None:
+        with contextlib.suppress(OperatorError):  # it is in the log already
+            await self._propose(ProtocolUpgrade(self._cluster.founding_protocol, {}))
+
+    async def finalize(self) -> bool:
+        """As the leader, collect all members' signatures and propose the upgrade; False if leadership has moved.
+
+        Raises:
+            OperatorError: a member has not signed.
+        """
+        term, end = self._core.term, self._shells.clock() + COLLECT_TIMEOUT_S
+        self._signatures = {self._core.node: self._sign(term)}
+        while self._core.term == term and self._core.is_leading:
+            members = self._shells.consensus.status().membership.names
+            if self._proposed_in == term:
+                return True
+            if not (missing := members - self._signatures.keys()):
+                self._proposed_in = term
+                return await self._propose(ProtocolUpgrade(PROTOCOL, {n: self._signatures[n] for n in sorted(members)}))
+            if self._shells.clock() >= end:
+                raise OperatorError(f"no signature of {listed(missing)}: upgrade and start each member, or remove it")
+            for node in sorted(missing):
+                self._shells.mesh.send(node, UpgradeWanted(term, PROTOCOL))
+            await asyncio.sleep(RETRY_INTERVAL_S)
+        return False
+
+    async def _propose(self, upgrade: ProtocolUpgrade) -> bool:
+        place = None
+        try:
+            place = await self._shells.consensus.propose(msgspec.msgpack.encode(upgrade))
+        finally:
+            if place is None:
+                self._proposed_in = None
+        return place is not None
+
+    def on_message(self, peer: NodeName, message: UpgradeWanted | UpgradeSigned) -> None:
+        """Sign for the leader, or keep a member's signature. Raises RemoteError on an invalid one."""
+        if message.term != self._core.term:
+            return
+        if isinstance(message, UpgradeWanted):
+            if peer == self._core.leader and message.protocol == PROTOCOL:
+                self._shells.mesh.send(peer, UpgradeSigned(message.term, self._sign(message.term)))
+            return
+        request = read_demand(message.signed)
+        expected = peer, AcceptProtocol(PROTOCOL, message.term)
+        if (request.by, request.change) != expected or not self._is_signed(message.signed):
+            raise RemoteError("upgrade: not the sender's signature of this protocol")
+        self._signatures[peer] = message.signed
+
+    def _sign(self, term: Term) -> SignedRequest:
+        request = SiteRequest(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL, term))
+        return sign(request, self._shells.credentials.identity, self._cluster.name)

@@ -1,0 +1,1 @@
+"""Status, event history, peer reports and stall detection of a running node."""

@@ -1,1 +1,0 @@
-"""The sealed exchange at work: carries out what ``appliance.exchange.sealed`` decides."""

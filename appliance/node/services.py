@@ -1,0 +1,42 @@
+"""All that a node does its work with, named in one place."""
+
+from dataclasses import dataclass
+
+from appliance.common.clock import Clock, WallClock
+from appliance.common.random import RandomBytes
+from appliance.evidence.store import EvidenceStore
+from appliance.exchange.aggregator_jobs import AggregatorJobs
+from appliance.exchange.interfaces import SiteTrainer
+from appliance.exchange.participant_jobs import ParticipantJobs
+from appliance.exchange.secagg.jobs import SecAggJobs
+from appliance.exchange.secagg.share_store import ShareStore
+from appliance.node.credentials import Credentials
+from appliance.node.interfaces import ConsensusEngine, Mesh, Worker
+from appliance.node.training_hours import TrainingHours
+from appliance.pki.consensus_signer import ConsensusSigner
+from appliance.pki.leader_statements import StatementVerifier
+from appliance.storage.models import ModelStore
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """Everything with side effects that a conductor uses; made by the composition root."""
+
+    consensus: ConsensusEngine
+    mesh: Mesh
+    credentials: Credentials
+    signatures: ConsensusSigner
+    verifier: StatementVerifier
+    models: ModelStore
+    participant: Worker
+    participant_work: ParticipantJobs
+    aggregator: Worker
+    aggregator_work: AggregatorJobs
+    sums: SecAggJobs
+    locks: ShareStore
+    evidence: EvidenceStore
+    trainer: SiteTrainer
+    random: RandomBytes
+    clock: Clock
+    wall: WallClock
+    hours: TrainingHours

@@ -1,0 +1,73 @@
+"""The trainer as a child of the node: started again whenever it ends, until the node does."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Sequence
+
+from appliance.common.clock import system_clock
+from appliance.rounds.timing import Backoff
+
+STABLE_S = 60.0
+"""A trainer that ran this long was able to start, so the pauses begin anew."""
+ENDS_WITHIN_S = 15.0
+
+_OF_SYSTEMD = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
+
+log = logging.getLogger(__name__)
+
+
+@contextlib.asynccontextmanager
+async def kept_running(command: Sequence[str]) -> AsyncIterator[None]:
+    """Keep a command running while the context lasts, with growing pauses between starts; nothing if it is empty."""
+    if not command:
+        yield
+        return
+    task = asyncio.get_running_loop().create_task(_run(command))
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+async def _run(command: Sequence[str]) -> None:
+    retry = Backoff(first_s=1.0, most_s=60.0)
+    while True:
+        began = system_clock()
+        why = await _live_once(command)
+        now = system_clock()
+        if now > began + STABLE_S:
+            retry.reset()
+        retry.schedule(now)
+        pause_s = retry.at - now
+        log.warning("the trainer ended (%s); it is started again in %g s; its own lines above say more", why, pause_s)
+        await asyncio.sleep(pause_s)
+
+
+async def _live_once(command: Sequence[str]) -> str:
+    """Run the command to its end; return how it ended. If cancelled, end the process, which may save its work."""
+    # systemd watches the node alone: it must not take a sign of life of the trainer for one of the node.
+    environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
+    try:
+        # A session of its own: a Ctrl-C at the terminal is for the node, which then ends the trainer.
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=asyncio.subprocess.DEVNULL, start_new_session=True, env=environment
+        )
+    except OSError as error:
+        return error.strerror or str(error)
+    try:
+        code = await process.wait()
+    except asyncio.CancelledError:
+        with contextlib.suppress(ProcessLookupError):
+            process.send_signal(signal.SIGTERM)
+        try:
+            async with asyncio.timeout(ENDS_WITHIN_S):
+                await process.wait()
+        except TimeoutError:
+            process.kill()
+            await process.wait()
+        raise
+    return signal.Signals(-code).name if code < 0 else f"exit status {code}"

@@ -1,0 +1,66 @@
+"""The routes that every user of this machine may read: the state of node and cluster, but no model."""
+
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+from prometheus_client import CONTENT_TYPE_LATEST
+
+from appliance.common.errors import OperatorError
+from appliance.operator.backend import BackendSlot
+from appliance.operator.console import console
+from appliance.operator.metrics import exposition
+
+
+def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
+    """Return the routes that only read."""
+
+    async def status(_: web.Request) -> web.Response:
+        return as_json(msgspec.json.encode(subject.node.status()))
+
+    async def lineage(request: web.Request) -> web.Response:
+        try:
+            return as_json(msgspec.json.encode(subject.node.lineage(study=request.query.get("study"))))
+        except OperatorError as error:
+            return web.Response(status=404, text=f"{error}\n")
+
+    async def studies(_: web.Request) -> web.Response:
+        return as_json(msgspec.json.encode(subject.node.studies()))
+
+    async def history(_: web.Request) -> web.Response:
+        return as_json(msgspec.json.encode(subject.node.history()))
+
+    async def elections(_: web.Request) -> web.Response:
+        return as_json(subject.node.elections())
+
+    async def members(_: web.Request) -> web.Response:
+        return as_json(msgspec.json.encode(subject.node.members()))
+
+    return [
+        web.get("/v1/status", status),
+        web.get("/v1/lineage", lineage),
+        web.get("/v1/studies", studies),
+        web.get("/v1/history", history),
+        web.get("/v1/elections", elections),
+        web.get("/v1/members", members),
+        *console(subject),
+        *monitoring(subject, state),
+    ]
+
+
+def monitoring(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
+    """Return the routes for programs that watch nodes."""
+
+    async def healthz(_: web.Request) -> web.Response:
+        state = subject.node.status()
+        return web.Response(status=200 if state.ready else 503, text=state.summary + "\n")
+
+    async def metrics(_: web.Request) -> web.Response:
+        return web.Response(body=exposition(subject.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    return [web.get("/healthz", healthz), web.get("/metrics", metrics)]
+
+
+def as_json(body: bytes) -> web.Response:
+    """Return an answer with a body that is already JSON."""
+    return web.Response(body=body, content_type="application/json")

@@ -1,0 +1,1 @@
+"""Wire messages, requests, log entries and protocol versions."""

@@ -1,0 +1,48 @@
+"""Signed requests that are committed, and that a later entry may carry out."""
+
+from collections.abc import Collection
+
+from msgspec import Struct
+
+from appliance.common.ids import NodeName, RequestId
+from appliance.protocol.requests import AddMember, AuthorizeRollback, Promote
+
+MAX_ADDITIONS = 100
+
+
+class AuthorizedRequests(Struct, forbid_unknown_fields=True):
+    """Part of the replicated state.
+
+    Attributes:
+        additions: the address at which a member asked to add each node.
+        promotions: the learners that asked to become voters.
+        rollbacks: the latest request of each member.
+    """
+
+    additions: dict[NodeName, str] = {}
+    promotions: list[NodeName] = []
+    rollbacks: dict[NodeName, AuthorizeRollback] = {}
+
+    def copy(self) -> "AuthorizedRequests":
+        return AuthorizedRequests(dict(self.additions), list(self.promotions), dict(self.rollbacks))
+
+    def add(self, by: NodeName, request: AddMember | Promote | AuthorizeRollback) -> None:
+        match request:
+            case AddMember():
+                self.additions.pop(request.node, None)
+                self.additions[request.node] = request.member.place
+                if len(self.additions) > MAX_ADDITIONS:
+                    del self.additions[next(iter(self.additions))]
+            case Promote():
+                self.promotions = sorted({*self.promotions, by})
+            case AuthorizeRollback():
+                self.rollbacks[by] = request
+
+    def on_rollback(self, request: RequestId) -> None:
+        self.rollbacks = {by: each for by, each in self.rollbacks.items() if each.request != request}
+
+    def on_membership(self, members: Collection[NodeName], learners: Collection[NodeName]) -> None:
+        """Drop what is done, so that no request serves twice."""
+        self.additions = {node: place for node, place in self.additions.items() if node not in members}
+        self.promotions = [node for node in self.promotions if node in learners]
+        self.rollbacks = {by: each for by, each in self.rollbacks.items() if by in members}

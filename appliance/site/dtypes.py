@@ -1,0 +1,49 @@
+"""Converts tensors to float32 for their way between sites. Refuses values that would change by more than rounding."""
+
+import sys
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.common.errors import OperatorError
+
+
+def float32_of(name: str, value: Any) -> NDArray[np.float32]:
+    """Return a tensor as a contiguous float32 array in row-major order.
+
+    Args:
+        name: the tensor's, for the error.
+        value: a tensor of PyTorch or an array, with any memory layout; or anything that NumPy turns into an array.
+
+    Raises OperatorError if float32 can't hold them.
+    """
+    array = _array_of(name, value)
+    kind = array.dtype.kind
+    if kind not in "fiub" or isinstance(array, np.ma.MaskedArray):
+        what = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"holds {array.dtype}"
+        raise OperatorError(f"the tensor {name} {what}, and only real numbers travel between the sites, as float32")
+    with np.errstate(all="ignore"):
+        found = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
+        changed = np.isinf(found) & ~np.isinf(array) if kind == "f" else found.astype(array.dtype) != array
+    if kind in "iu":  # float32 rounds the largest integer up, and converting that back is undefined
+        changed |= found >= 2.0 ** (8 * array.dtype.itemsize - (kind == "i"))
+    if changed.any():
+        first = array[changed].flat[0]
+        raise OperatorError(
+            f"the tensor {name} ({array.dtype}) holds {first}, which float32 can't: it has 24 bits, and ends at 3.4e38"
+        )
+    return found
+
+
+def _array_of(name: str, value: Any) -> NDArray[Any]:
+    torch = sys.modules.get("torch")
+    if torch is None or not isinstance(value, torch.Tensor):
+        return value if isinstance(value, np.ma.MaskedArray) else np.asarray(value)
+    if value.layout is not torch.strided or value.is_quantized or value.is_meta:
+        raise OperatorError(f"the tensor {name} is sparse, quantized or without numbers: hand in a dense one")
+    value = value.detach().resolve_conj().resolve_neg().cpu()
+    if value.is_floating_point() and value.dtype != torch.float64:
+        value = value.to(torch.float32)  # exact; NumPy has no bfloat16
+    array: NDArray[Any] = value.numpy()
+    return array

@@ -1,0 +1,42 @@
+"""Random numbers that nobody can guess or repeat: from the operating system, never from a seed."""
+
+import math
+import secrets
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.common.random import RandomBytes
+
+
+class SecureRandom:
+    """Draws random numbers from a source of random bytes."""
+
+    def __init__(self, random: RandomBytes = secrets.token_bytes) -> None:
+        self._random = random
+
+    def normal(self, count: int) -> NDArray[np.float64]:
+        """Return numbers of the standard normal distribution (Box and Muller 1958)."""
+        pairs = -(-count // 2)
+        radius = np.sqrt(-2 * np.log(self._uniform(pairs)))
+        angle = 2 * math.pi * self._uniform(pairs)
+        return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
+
+    def some(self, rows: int, rate: float) -> NDArray[np.int64]:
+        """Return the places of randomly chosen rows, ascending; each is chosen independently, with this probability.
+
+        It draws the gaps between the chosen rows, so the time depends on their number, not on ``rows``.
+        """
+        if rate >= 1:
+            return np.arange(rows)
+        found = [np.full(1, -1, np.int64)]
+        while found[-1][-1] < rows:
+            gaps = np.floor(np.log(self._uniform(64 + round(rate * rows))) / math.log1p(-rate))
+            found.append(found[-1][-1] + np.cumsum(1 + np.minimum(gaps, rows).astype(np.int64)))
+        places = np.concatenate(found[1:])
+        return places[places < rows]
+
+    def _uniform(self, count: int) -> NDArray[np.float64]:
+        """Return numbers above 0 and up to 1, with 53 random bits each."""
+        bits = np.frombuffer(self._random(8 * count), np.uint64) >> np.uint64(11)
+        return (bits.astype(np.float64) + 1) * 2.0**-53

@@ -1,0 +1,88 @@
+"""Applies a model to a new table, and writes the answer beside each row."""
+
+import functools
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from appliance.aggregation.serialization import network_in, parse_model
+from appliance.common.settings import Data
+from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
+from appliance.trainer.personalization.ensemble import network_of as network_of_own
+from appliance.trainer.tabular.column_mapping import ColumnMapping
+from appliance.trainer.tabular.feature_encoder import rows_of
+from appliance.trainer.tabular.options import Options, parse
+from appliance.trainer.tabular.regression import answers
+from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.task import network_of
+
+_AT_ONCE = 10_000
+_DIGITS = 7
+"""Decimal digits that are written of a float32."""
+
+
+def predict(
+    options: Mapping[str, object],
+    model: bytes,
+    source: Path,
+    target: Path,
+    data: Data | None = None,
+    *,
+    own: PersonalizedModel | None = None,
+) -> tuple[int, dict[str, float]]:
+    """Write the rows of ``source``, each with the model's answer.
+
+    The answer is the likeliest class and the probability of each class, or the expected amount and its range.
+
+    Args:
+        data: has this site's names for the study's columns and values.
+        own: this site's own model, which then has its part in the answers.
+
+    Returns the number of rows, and some figures by name: for each class, how many rows most likely have it; or the
+    total and the mean of the amounts.
+
+    Raises OperatorError if the file lacks a column that the study learns from, or can't be read or written.
+    """
+    settings = parse(options)
+    table = Table(
+        source, settings.numbers, naming=ColumnMapping(data) if data is not None and data.source == "table" else None
+    )
+    rows = torch.from_numpy(rows_of(table, settings))
+    network = _loaded(settings, model)
+    if own is not None:
+        network = EnsembleModule(
+            network, network_of_own(own.kind, own.model, functools.partial(_loaded, settings)), own.part
+        )
+    with torch.inference_mode():
+        outputs = torch.cat([network(some) for some in torch.split(rows, _AT_ONCE)])
+    said, figures = (_classes if settings.classes else _amounts)(outputs, settings)
+    table.write(target, {f"{settings.label}_{name}": pa.array(column) for name, column in said.items()})
+    return len(rows), figures
+
+
+def _classes(outputs: Tensor, settings: Options) -> tuple[dict[str, NDArray[Any]], dict[str, float]]:
+    likely, names = torch.softmax(outputs, dim=1).numpy(), np.array(settings.classes)
+    said = {"predicted": names[likely.argmax(1)]}
+    said |= {name: likely[:, place].round(6) for place, name in enumerate(names)}
+    counts = np.bincount(likely.argmax(1), minlength=len(names)).tolist()
+    return said, dict(zip(settings.classes, counts, strict=True))
+
+
+def _amounts(outputs: Tensor, _: Options) -> tuple[dict[str, NDArray[Any]], dict[str, float]]:
+    said = dict(zip(("predicted", "low", "high"), answers(outputs).numpy().T, strict=True))
+    total = float(said["predicted"].sum(dtype=np.float64))
+    figures = {"predicted total": total, "predicted mean": total / len(outputs)}
+    return said, {name: float(f"{value:.{_DIGITS}g}") for name, value in figures.items()}
+
+
+def _loaded(settings: Options, model: bytes) -> nn.Module:
+    network = network_of(settings)
+    arrays = parse_model(model, network_in(model))
+    network.load_state_dict({name: torch.from_numpy(arrays[name].copy()) for name in network.state_dict()})
+    return network.train(mode=False)

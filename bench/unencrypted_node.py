@@ -1,0 +1,50 @@
+"""A node like ``p2pfl-node``, but without the sealed exchange's cryptography.
+
+Only for ``bench.exchanges``. TLS between the nodes and all other parts of a round stay the same.
+"""
+
+import functools
+from unittest.mock import patch
+
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from appliance.cli.main import main
+from appliance.common.buffers import Content
+from appliance.crypto.envelope import seal
+from appliance.crypto.envelope.key_pool import RsaKeyPool
+from appliance.crypto.envelope.keys import PrivateKey, RecipientKey
+from appliance.crypto.envelope.stream import TAG, ChunkCipher
+
+
+@functools.cache
+def _key() -> rsa.RSAPrivateKey:
+    """Return the node's only key."""
+    return rsa.generate_private_key(65537, 2048)
+
+
+def _wrap(recipient: RecipientKey) -> tuple[bytes, bytes]:
+    return bytes(32), bytes(recipient.rsa.key_size // 8)
+
+
+def _unwrap(_: bytes, __: PrivateKey) -> bytes:
+    return bytes(32)
+
+
+def _seal(_: ChunkCipher, __: int, chunk: Content) -> bytes:
+    return bytes(chunk) + bytes(TAG)
+
+
+def _open(_: ChunkCipher, __: int, sealed: Content) -> bytes:
+    return bytes(sealed[:-TAG])
+
+
+if __name__ == "__main__":
+    with (
+        patch.object(RsaKeyPool, "_take", lambda _, __: _key()),
+        patch.object(RsaKeyPool, "_run", lambda _: None),
+        patch.object(seal, "wrap", _wrap),
+        patch.object(seal, "unwrap", _unwrap),
+        patch.object(ChunkCipher, "seal", _seal),
+        patch.object(ChunkCipher, "open", _open),
+    ):
+        main()

@@ -1,0 +1,170 @@
+"""Node processes that run either a released version or the code of this checkout, for the stories of upgrades."""
+
+import csv
+import json
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.operator.client import NodeApi
+from tests.process.waiting import until
+
+WITHIN_S = 120.0
+"""Everything here takes seconds. Other tests may run meanwhile."""
+KEPT = ("version", "round", "digest", "base", "updates", "samples")
+STUDY = """name = "loans"
+training = { batch_size = 50 }
+rounds = { last = 200, interval_s = 0.5 }
+PRIVACY
+
+[task]
+name = "tabular"
+data = "loans"
+
+[task.options]
+label = "repaid"
+classes = ["no", "yes"]
+numbers = ["income", "debt"]
+hidden = [4]
+"""
+
+
+class Node:
+    """A node's folder, and the process that runs it, of one version or the other.
+
+    Args:
+        code: where each version's code is.
+    """
+
+    def __init__(self, folder: Path, code: Mapping[str, Path]) -> None:
+        self.folder = folder
+        self.log = folder.with_suffix(".log")
+        self._code = code
+        self._version = next(iter(code))
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, version: str, *, with_trainer: bool = False) -> None:
+        self._version = version
+        options = () if with_trainer else ("--no-trainer",)
+        self._process = started("run", *options, code=self._code[version], file=self.file, log=self.log)
+        status = until(lambda: self.get("/v1/status"), f"{self.folder.name} answers", within_s=WITHIN_S)
+        assert status["version"] == version
+
+    def stop(self) -> None:
+        assert self._process is not None
+        self._process.terminate()
+        assert self._process.wait(WITHIN_S) == 0
+
+    def kill(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    @property
+    def file(self) -> Path:
+        return self.folder / "node.toml"
+
+    def type(self, *words: str | Path) -> str:
+        """Return what a command says that is typed on this node, which must not fail."""
+        return said(*words, code=self._code[self._version], file=self.file)
+
+    def run(self, *words: str | Path) -> "subprocess.CompletedProcess[str]":
+        """Run a command on this node that may fail."""
+        return run(*words, code=self._code[self._version], file=self.file)
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    def get(self, path: str) -> Any:
+        """Return what the operator API answers, which is JSON in both versions; None while it does not."""
+        try:
+            return json.loads(NodeApi(self.folder / "state").get(path))
+        except OperatorError:
+            return None
+
+    @property
+    def leader(self) -> NodeName | None:
+        status: dict[str, Any] = self.get("/v1/status") or {}
+        return status.get("leader")
+
+    def way_to(self, other: NodeName) -> str:
+        """Return how this node reaches another one, or why it does not."""
+        status: dict[str, Any] = self.get("/v1/status") or {"network": {}}
+        return str(status["network"].get("ways", {}).get(other, ""))
+
+    @property
+    def lineage(self) -> list[dict[str, Any]]:
+        return [{key: model[key] for key in KEPT} for model in self.get("/v1/lineage?study=loans") or []]
+
+
+def environment(code: Path, file: Path | None = None) -> dict[str, str]:
+    """Return what has a process run this code, and not what is installed or lies in the present folder."""
+    config = {} if file is None else {"P2PFL_CONFIG": str(file)}
+    return {**os.environ, **config, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
+
+
+def command(*words: str | Path) -> list[str]:
+    return [sys.executable, "-m", "appliance.cli.main", *map(str, words)]
+
+
+def started(*words: str | Path, code: Path, file: Path | None = None, log: Path) -> "subprocess.Popen[bytes]":
+    with log.open("ab") as out:
+        return subprocess.Popen(
+            command(*words), env=environment(code, file), stdin=subprocess.DEVNULL, stdout=out, stderr=out
+        )
+
+
+def run(*words: str | Path, code: Path, file: Path | None = None) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(command(*words), env=environment(code, file), capture_output=True, text=True, check=False)
+
+
+def said(*words: str | Path, code: Path, file: Path | None = None) -> str:
+    done = run(*words, code=code, file=file)
+    assert not done.returncode, f"{words}: {done.stderr}"
+    return done.stdout
+
+
+def at_all(nodes: Sequence[Node], act: Callable[[Node], object]) -> None:
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        list(pool.map(act, nodes))
+
+
+def prepare_site(node: Node, chance: random.Random, limit: str) -> None:
+    """Give a site rows, perhaps a limit for what they may tell, and somebody who decides about studies."""
+    with (node.folder / "loans.csv").open("w", newline="") as file:
+        table = csv.writer(file)
+        table.writerow(["income", "debt", "repaid"])
+        for _ in range(200):
+            income, debt = chance.gauss(40, 15), chance.expovariate(1 / 20)
+            table.writerow([f"{income:.1f}", f"{debt:.1f}", "yes" if income - debt > 15 else "no"])
+    text = node.file.read_text()
+    for old, new in (('accept = "all"', 'accept = "ask"'), ('first = "study.toml"\n', "")):
+        assert old in text
+        text = text.replace(old, new)
+    node.file.write_text(
+        f'{text}\n[data.loans]\nsource = "table"\npath = "loans.csv"\n{limit}\n[envelopes]\nrsa_bits = 2048\npool = 4\n'
+    )
+
+
+def start_study(file: Path, nodes: Sequence[Node]) -> None:
+    """Start the study on the first node, and approve it on the others."""
+
+    def is_started() -> bool:
+        try:
+            nodes[0].type("study", "start", file)
+        except AssertionError as error:
+            if "this site's trainer does not run" not in str(error):
+                raise
+            return False  # it still imports PyTorch
+        return True
+
+    until(is_started, "the trainer runs", within_s=WITHIN_S)
+    at_all(nodes[1:], lambda node: node.type("study", "approve", "loans"))

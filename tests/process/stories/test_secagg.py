@@ -1,0 +1,28 @@
+"""Real nodes whose updates are summed: they go on after kill -9, and what is committed is the same everywhere."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.settings import Privacy
+from tests.process.cluster import plan
+from tests.process.conftest import MakeCluster
+
+
+@pytest.mark.parametrize(
+    ("nodes", "privacy"), [(5, Privacy("sum")), (3, Privacy("sum", trusted_sites=True))], ids=["five", "quick-start"]
+)
+def test_the_leader_is_killed_and_the_others_go_on(make_cluster: MakeCluster, nodes: int, privacy: Privacy) -> None:
+    """Also of three nodes that ``init`` has made, as the quick start says."""
+    cluster = make_cluster(replace(plan(nodes, exchange="sum"), privacy=privacy))
+    cluster.start()
+    leader = cluster.wait_leader()
+    cluster.wait_version(3)
+    leader.kill()
+    cluster.wait_version(cluster.newest_version() + 2, cluster.running)
+    lineage = cluster.running[0].lineage()
+    cluster.check_rounds(lineage)
+    assert lineage[1].updates == nodes
+    assert lineage[-1].updates == nodes - 1
+    assert lineage[-2].metrics is not None
+    for node in cluster.running:
+        assert "Traceback" not in node.log()

@@ -1,0 +1,246 @@
+"""The stage: nodes of one cluster, each with the two cores of a round.
+
+The names of a script stand for values: ``m4`` is the model of round 4 (``m4b`` another one), ``u1`` an update,
+``k1`` a leader's key. The study is called ``digits`` until a leader turns to another one. Nothing is carried between
+the nodes: what one hears is what the script says that it hears.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import get_args
+
+import msgspec
+
+from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, digest_of, short
+from appliance.common.model_metadata import Encoding, GlobalModel, RoundKind
+from appliance.common.settings import Delivery, Privacy, Rounds
+from appliance.common.study import FirstModel, Study
+from appliance.exchange.factory import gathering_for, givings
+from appliance.exchange.sealed import actions as sealed
+from appliance.protocol.messages import ModelStoredAck
+from appliance.rounds import actions as do
+from appliance.rounds.aggregator import Aggregator
+from appliance.rounds.aggregator_state import AggregatorPhase, RollbackTarget
+from appliance.rounds.best_model import EvaluatedModel
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.participant import Participant
+from appliance.rounds.plan import RoundPlan
+from appliance.rounds.timing import TransferTimeEstimate
+from tests.scenarios.output import tell, tell_wait
+
+FEW_TIMES = 8
+
+Lines = Sequence[str]
+
+
+@dataclass
+class Node:
+    """One node's two cores, and what the script said last to it."""
+
+    name: NodeName
+    aggregator: Aggregator
+    participant: Participant
+    stored: set[Digest]
+    leader: NodeName = "node0"
+    term: int = 0
+    key: str = "k1"
+
+
+@dataclass
+class Stage:
+    """All nodes of a script, one clock, and the names of things."""
+
+    now: Monotonic = field(default_factory=lambda: Monotonic(1000.0))
+    names: dict[object, str] = field(default_factory=dict)
+    nodes: dict[NodeName, Node] = field(default_factory=dict)
+    size: int = 5
+    study: Study = field(default_factory=lambda: study_of(Rounds(deadline_s=60.0, interval_s=10.0)))
+    transfer: TransferTimeEstimate = field(default_factory=TransferTimeEstimate)
+    key_rounds: int = 100
+    most_drop: float = 1.0
+    best: tuple[str, float] | None = None
+    next_study: StudyName | None = None
+    tokens_are_slow: bool = False
+
+    # --- time and state ----------------------------------------------------------------------------------------------
+
+    def after(self, seconds: float) -> Lines:
+        """Tick all nodes each second. The same words again and again are one line, with their times."""
+        begin, times = self.now, dict[str, list[float]]()
+        while self.now < begin + seconds:
+            self.now = Monotonic(min(self.now + 1.0, begin + seconds))
+            for node in self.nodes.values():
+                actions = [*self._answers(node.aggregator), *self._make_room(node.aggregator)]
+                actions += [*node.aggregator.tick(self.now), *node.participant.tick(self.now)]
+                for line in self.told(node, actions):
+                    times.setdefault(line, []).append(self.now - begin)
+        return [f"{_when(at)} {line}" for line, at in times.items()]
+
+    def _answers(self, aggregator: Aggregator) -> Iterable[do.Action]:
+        """Have the live peers say something about the open round that tells the leader nothing else."""
+        live, current = aggregator.electorate.live_peers, aggregator._current
+        if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
+            for peer in sorted(live):
+                yield from aggregator.told(peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now)
+
+    def _make_room(self, aggregator: Aggregator) -> Iterable[do.Action]:
+        """Turn to the study that waits if the present one can't go on."""
+        if self.next_study and aggregator.agenda and aggregator.stuck(self.now):
+            name, self.next_study = self.next_study, None
+            yield from self.turn(aggregator, name, None, f"m{aggregator.agenda.round}{name}")
+
+    def status(self, node: Node) -> Lines:
+        both = (("aggregator", node.aggregator.waiting), ("participant", node.participant.waiting))
+        return [f"{node.name} {who}: {self._named(tell_wait(wait, self.now))}" for who, wait in both]
+
+    def told(self, node: Node, actions: Iterable[do.Action]) -> Lines:
+        lines: list[str] = []
+        for action in actions:
+            answer = self._token_work(node, action)
+            if not isinstance(action, sealed.RequestToken) or answer is None:
+                lines.append(f"{node.name}: {self._named(tell(action, self._name))}")
+            lines += self.told(node, answer or [])
+        return lines
+
+    def _token_work(self, node: Node, action: do.Action) -> Iterable[do.Action] | None:
+        """Do at once what takes the shells a moment, unless the script is about that moment."""
+        if self.tokens_are_slow:
+            return None
+        if isinstance(action, sealed.StartCollecting):
+            round_ = action.agenda.round
+            return node.aggregator.take(
+                sealed.TokenKeyMade(self.token_key(f"t{round_}")), self.now, of=(action.term, round_)
+            )
+        if isinstance(action, sealed.RequestToken):
+            return node.participant.take(sealed.TokenReceived(action.token_key), self.now)
+        return None
+
+    def _named(self, text: str) -> str:
+        """Put the script's names where a sentence for people shows the beginning of a digest."""
+        for digest, name in self.names.items():
+            if isinstance(digest, str):
+                text = text.replace(short(digest), name)
+        return text
+
+    # --- names -------------------------------------------------------------------------------------------------------
+
+    def node(self, name: NodeName) -> Node:
+        if name not in self.nodes:
+            members = frozenset(f"node{number}" for number in range(self.size))
+            stored: set[Digest] = set()
+            aggregator = Aggregator(
+                name,
+                "scenario",
+                members,
+                stored,
+                transfer=self.transfer,
+                key_rounds=self.key_rounds,
+                way_back=self._way_back,
+                gather=gathering_for,
+            )
+            self.nodes[name] = Node(name, aggregator, self.participant(None, stored), stored)
+        return self.nodes[name]
+
+    def participant(self, kept: FinishedUpdate | None, stored: set[Digest]) -> Participant:
+        """Return a participant that begins with what is on its disk."""
+        participant = Participant(kept, stored, self.now, transfer=self.transfer, givings=givings(self.transfer))
+        participant.learn(self.study)
+        return participant
+
+    def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
+        """Return what follows a model."""
+        round_ = 0 if head is None else head.round + 1
+        return RoundPlan(self.study, FirstModel(self.digest("m0")), head, round_, kind)
+
+    def turn(self, aggregator: Aggregator, study: StudyName, head: str | None, first: str) -> Iterable[do.Action]:
+        """Have a leader turn to another study; the round to come is that of ``first``."""
+        self.study = msgspec.structs.replace(self.study, name=study)
+        newest = None if head is None else self.model(head)
+        agenda = RoundPlan(self.study, FirstModel(self.digest(first)), newest, round_of(first))
+        return aggregator.turn_to(agenda, self.now)
+
+    def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
+        if self.best is None or self.best[1] - head.metrics.accuracy <= self.most_drop:
+            return None
+        return RollbackTarget(self.model(self.best[0]), "it was better")
+
+    def committed(self, node: Node, model: GlobalModel, agenda: RoundPlan | None) -> Iterable[do.Action]:
+        """Have a node hear that consensus committed a model, and what comes next."""
+        return [*node.aggregator.committed(model, agenda, self.now), *node.participant.committed(model, self.now)]
+
+    def _name(self, value: object) -> str:
+        return self.names[value]
+
+    def digest(self, name: str) -> Digest:
+        """Return the digest that a model's name stands for."""
+        digest = digest_of(name.encode())
+        self.names[digest] = name
+        return digest
+
+    def update_id(self, name: str) -> bytes:
+        """Return the id that an update's name stands for."""
+        return self._identifier(name, 16)
+
+    def key_id(self, name: str) -> bytes:
+        """Return the id that a key's name stands for."""
+        return self._identifier(name, 32)
+
+    def token_key(self, name: str) -> bytes:
+        """Return the key that a token key's name stands for."""
+        key = hashlib.shake_256(name.encode()).digest(256)
+        self.names[key] = name
+        return key
+
+    def token(self, name: str) -> bytes:
+        """Return what identifies a token; ``nothing`` is none."""
+        return b"" if name == "nothing" else self._identifier(name, 32)
+
+    def _identifier(self, name: str, size: int) -> bytes:
+        identifier = hashlib.sha256(name.encode()).digest()[:size]
+        self.names[identifier] = name
+        return identifier
+
+    def kept(self, name: str, round_: str, base: str) -> FinishedUpdate:
+        """Return a finished update."""
+        return FinishedUpdate(self.update_id(name), self.study.name, int(round_), self.digest(base))
+
+    def model(self, name: str, term: int = 1) -> GlobalModel:
+        """Return the lineage's entry for a model: ``m4`` is of round 4, on ``m3``."""
+        round_ = round_of(name)
+        base = self.digest(f"m{round_ - 1}") if round_ else None
+        return GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
+
+    def handle(self, update: str) -> int:
+        """Return a new handle for an opened update."""
+        handle = len(self.names) + 1
+        self.names[handle] = update
+        return handle
+
+
+def study_of(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
+    """Return the study of a script."""
+    return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy(trusted_sites=True))
+
+
+def round_of(model: str) -> int:
+    """Return the round of a model's name."""
+    found = re.match(r"m(\d+)", model)
+    if found is None:
+        raise LookupError(f"{model} is no model's name, such as m4")
+    return int(found[1])
+
+
+def encoding_of(word: str | None) -> Encoding:
+    """Return the encoding that a script names; the exact one if it names none."""
+    found = next((each for each in get_args(Encoding) if each == (word or "float32")), None)
+    if found is None:
+        raise LookupError(f"{word} is no encoding")
+    return found  # type: ignore[no-any-return]
+
+
+def _when(times: list[float]) -> str:
+    if len(times) > FEW_TIMES:
+        return f"+{times[0]:g} to +{times[-1]:g} s, {len(times)} times,"
+    return f"{' '.join(f'+{at:g}' for at in times)} s"

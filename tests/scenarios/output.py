@@ -1,0 +1,146 @@
+"""What the cores ask for and wait for, as sentences."""
+
+from collections.abc import Callable
+
+from appliance.common.absence import listed, roll_call
+from appliance.common.model_metadata import Encoding, RoundKind
+from appliance.exchange.sealed import actions as sealed
+from appliance.protocol.messages import (
+    LeaderKeyAnnouncement,
+    LeaderStatement,
+    ModelStoredAck,
+    Participation,
+    RoundAnnouncement,
+    SealingParameters,
+    UpdateReady,
+)
+from appliance.protocol.secagg_messages import Cohort
+from appliance.rounds import actions
+
+NameOf = Callable[[object], str]
+WITHOUT_TRAINING: dict[RoundKind, str] = {
+    "describe": ", only to sum up columns",
+    "train": "",
+    "judge": ", only to judge it",
+}
+"""Gives the script's name (m4, u1, k1) of a digest, an update's id, a handle or a key's id."""
+
+
+def tell(action: actions.Action, name: NameOf) -> str:
+    """Return an action as a sentence without its subject."""
+    match action:
+        case actions.MakeLeaderKey(term):
+            return f"makes a key pair for term {term}"
+        case actions.BroadcastStatement(statement, to, with_body):
+            whom = "all" if to is None else " ".join(sorted(to))
+            return f"tells {whom}: {_statement(statement, name)}{', with its body' if with_body else ''}"
+        case actions.ObtainModel(digest, peer):
+            return f"asks {peer} for {name(digest)}"
+        case sealed.StartCollecting(_, agenda):
+            return f"begins an empty sum for round {agenda.round}"
+        case sealed.SignToken(member, _):
+            return f"signs the token of {member}"
+        case sealed.CountUpdate(handle):
+            return f"counts {name(handle)}"
+        case sealed.SendReceipt(handle, accepted, reason):
+            return f"accepts {name(handle)}" if accepted else f"refuses {name(handle)}: {reason}"
+        case actions.Aggregate(_, round_):
+            return f"aggregates round {round_}"
+        case actions.RestoreModel(_, _, digest):
+            return f"brings back {name(digest)}"
+        case actions.Propose(model):
+            if model.is_tally:
+                accuracy = "none" if model.judged is None else f"{model.judged.accuracy:g}"
+                return f"proposes the tally of {name(model.digest)}, round {model.round}: accuracy {accuracy}"
+            base = "nothing" if model.base is None else name(model.base)
+            how = f"{roll_call(model.members, model.updates, model.absent)}, {model.samples} samples"
+            if model.version == 0:
+                how = "the first of its study"
+            elif model.rolled_back_to is not None:
+                how = f"back to version {model.rolled_back_to}: {model.because}"
+            return (
+                f"proposes {name(model.digest)} (version {model.version}, round {model.round}, term {model.term}, on "
+                f"{base}: {how})"
+            )
+        case actions.ProposeSum(locked):
+            who = roll_call(locked.voters, len(locked.members), locked.absent)
+            return (
+                f"proposes the locked sum {name(locked.digest)} (round {locked.round}, on {name(locked.base)}: {who})"
+            )
+        case actions.HandOver():
+            return "hands over"
+        case actions.LogMessage(level, text):
+            return f"logs {level}: {text}"
+        case _:
+            return _tell_participant(action, name)
+
+
+def _tell_participant(action: actions.Action, name: NameOf) -> str:
+    match action:
+        case actions.FetchModel(digest):
+            return f"asks the leader for {name(digest)}"
+        case actions.StoreProposed(digest):
+            return f"opens the body of {name(digest)}"
+        case actions.SendToLeader(to, ModelStoredAck() as answer):
+            return f"tells {to}: {name(answer.digest)} of round {answer.round} is stored, term {answer.term}"
+        case actions.SendToLeader(to, Participation() as message):
+            if message.absence is None:
+                return f"tells {to}: I can take part in round {message.round}"
+            return f"tells {to}: I can't take part in round {message.round} ({message.absence})"
+        case actions.SendToLeader(to, UpdateReady() as message):
+            return f"tells {to}: my update of round {message.round} is finished"
+        case actions.Train(round_, base, _, "train"):
+            return f"trains for round {round_} on {name(base)}"
+        case actions.Train(round_, base, _, "judge"):
+            return f"judges {name(base)} for round {round_}"
+        case actions.Train(round_, _, _, "describe"):
+            return f"sums up its columns for round {round_}"
+        case actions.StopTraining():
+            return "stops training"
+        case actions.PauseTraining():
+            return "pauses training"
+        case sealed.RequestToken(leader, _, round_, token_key):
+            return f"asks {leader} for its token of round {round_} with {name(token_key)}"
+        case sealed.Deliver(update_id, _, encoding, _):
+            return f"delivers {name(update_id)}{_in(encoding)}"
+        case actions.DiscardUpdate(update_id, _):
+            return f"forgets {name(update_id)}"
+        case _:
+            raise AssertionError(f"no words for {action}")
+
+
+def _statement(statement: LeaderStatement, name: NameOf) -> str:
+    if isinstance(statement, LeaderKeyAnnouncement):
+        return f"my key of term {statement.term} is {name(statement.key_id)}"
+    if isinstance(statement, RoundAnnouncement):
+        absent = [f"{node} ({why})" for node, why in sorted(statement.absent.items())]
+        return (
+            f"round {statement.round} is open on {name(statement.base)} under {name(statement.key_id)}, "
+            f"{statement.accepted} of {statement.expected} updates, quorum {statement.quorum}"
+            f"{_terms(statement.sealed)}"
+            f"{WITHOUT_TRAINING[statement.kind]}"
+            f"{'; not from ' if absent else ''}{', '.join(absent)}"
+        )
+    if isinstance(statement, Cohort):
+        others = set(statement.holders) - set(statement.members)
+        held = f", and {listed(others)} {'holds' if len(others) == 1 else 'hold'} shares" if others else ""
+        return f"mask your updates of round {statement.round}, {listed(statement.members)}{held}"
+    what = "locked sum" if statement.kind == "sum" else "proposed model"
+    return f"store {name(statement.digest)}, {what} of round {statement.round}"
+
+
+def _terms(sealed: SealingParameters | None) -> str:
+    if sealed is None:
+        return ", to be summed"
+    return f"{_in(sealed.encoding)}{'' if sealed.deliver else ', to be delivered later'}"
+
+
+def _in(encoding: Encoding) -> str:
+    """Return what says an encoding; the exact one goes without saying."""
+    return "" if encoding == "float32" else f", in {encoding}"
+
+
+def tell_wait(wait: actions.WaitReason, now: float) -> str:
+    """Return a wait as a sentence: reason, since, until."""
+    bound = "no bound" if wait.until is None else f"{wait.until - now:g} s left"
+    return f"{wait.reason} (for {now - wait.since:g} s, {bound})"

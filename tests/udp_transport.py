@@ -1,0 +1,56 @@
+"""Lanes for consensus alone: datagrams on loopback in clear, which get lost, come twice and overtake each other.
+
+That is worse than anything that the mesh's lanes do, and needs no certificates.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any, Self
+
+from appliance.common.ids import NodeName
+from appliance.common.settings import Member
+
+
+class PlainLanes(asyncio.DatagramProtocol):
+    """As ``appliance.consensus.interfaces.Lanes``, on each member's consensus port; an async context manager."""
+
+    def __init__(self, me: NodeName, members: Mapping[NodeName, Member]) -> None:
+        self._me = me
+        self._mine = members[me]
+        self._members = members
+        self._heard: Callable[[NodeName, bytes], None] = lambda _peer, _content: None
+        self._transport: asyncio.DatagramTransport
+        self._closed = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        place = self._mine.host, self._mine.consensus_port
+        self._transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=place)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._transport.close()
+        await self._closed.wait()
+
+    def attach(
+        self,
+        heard: Callable[[NodeName, bytes], None],
+        met: Callable[[NodeName], None],
+        parted: Callable[[NodeName], None],
+    ) -> None:
+        self._heard = heard
+
+    def set_members(self, members: Mapping[NodeName, Member]) -> None:
+        self._members = members
+
+    def send(self, peer: NodeName, content: bytes) -> None:
+        if peer in self._members:
+            member = self._members[peer]
+            self._transport.sendto(self._me.encode() + b"\n" + content, (member.host, member.consensus_port))
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self._closed.set()
+
+    def datagram_received(self, data: bytes, _: Any) -> None:
+        name, _, content = data.partition(b"\n")
+        if name.decode() in self._members:
+            self._heard(name.decode(), content)

@@ -1,0 +1,122 @@
+"""What sites tell of their tables' columns gives the same as all rows in one place, and nothing of single rows."""
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.extra import numpy as arrays
+from numpy.typing import NDArray
+
+from appliance.aggregation.column_statistics import LEAST_ROWS, ColumnSums, columns_to_tell, with_pooled
+from appliance.aggregation.serialization import serialise
+from appliance.common.errors import RemoteError
+from appliance.common.model_metadata import TensorLayout
+
+Site = NDArray[np.float32]
+
+values = st.one_of(
+    st.floats(-1e6, 1e6, width=32),
+    st.sampled_from([np.nan, 0.0, 1e-6, -1e12]),
+)
+sites = st.lists(
+    arrays.arrays(np.float32, st.tuples(st.integers(LEAST_ROWS, 40), st.just(2)), elements=values, fill=st.nothing()),
+    min_size=1,
+    max_size=4,
+)
+
+
+def pooled(*tables: Site) -> NDArray[np.float32]:
+    """Return what follows from the sums that each site encodes."""
+    told = [ColumnSums.parse(ColumnSums.of(table).encode(), table.shape[1]) for table in tables]
+    return sum(told, start=ColumnSums.none(tables[0].shape[1])).pooled()
+
+
+@given(sites)
+def test_the_sum_knows_what_numpy_knows_of_all_rows_in_one_place(tables: list[Site]) -> None:
+    for column, found in enumerate(pooled(*tables).T):
+        each = [table[:, column].astype(np.float64) for table in tables]
+        told = [known for part in each if len(known := part[~np.isnan(part)]) >= LEAST_ROWS]
+        known = np.concatenate([*told, []])
+        assert found[0] == len(known)
+        assert found[0] + found[1] == sum(map(len, tables))
+        if len(known):
+            size = float(np.abs(known).max())
+            assert found[2] == pytest.approx(known.mean(), rel=1e-6, abs=size * 1e-9)
+            assert found[3] == pytest.approx(known.std(), rel=1e-5, abs=size * 1e-6)
+
+
+@pytest.mark.parametrize("scale", [1e-8, 1e-4, 1.0, 1e9, 1e15])
+def test_small_rates_and_large_amounts_have_a_spread(scale: float) -> None:
+    column = (np.random.default_rng(0).normal(3.0, 1.0, (1000, 1)) * scale).astype(np.float32)
+    assert pooled(column[:300], column[300:])[2:, 0] == pytest.approx([3.0 * scale, scale], rel=0.1)
+
+
+def test_fewer_than_ten_values_are_told_as_none() -> None:
+    few = np.full((LEAST_ROWS - 1, 2), 7.0, np.float32)
+    assert ColumnSums.of(few) == ColumnSums.none(2)
+    more = np.full((30, 2), 7.0, np.float32)
+    more[LEAST_ROWS - 1 :, 0] = np.nan
+    assert ColumnSums.of(more).columns[0] == (0, 30, 0, 0), "nor is told how few there are"
+    assert ColumnSums.of(more).columns[1][0] == 30
+
+
+def test_what_is_no_number_of_this_world_counts_as_missing() -> None:
+    column = np.array([[5.0]] * 20 + [[np.inf], [-np.inf], [3e38], [np.nan]], np.float32)
+    assert pooled(column)[:, 0].tolist() == [20, 4, 5, 0]
+
+
+def test_all_bytes_have_one_length() -> None:
+    """Else a relay could tell sites from one another."""
+    large = np.full((50, 3), -5e17, np.float32)
+    assert len(ColumnSums.of(large).encode()) == len(ColumnSums.none(3).encode()) == 3 * 4 * 32
+
+
+def _told(values: int, missing: int = 0, total: int = 0, squares: int = 0) -> bytes:
+    return ColumnSums(((values, missing, total, squares),)).encode()
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (b"", "length"),
+        (_told(10)[:-1], "length"),
+        (_told(10) * 2, "length"),
+        (_told(-1), "range"),
+        (_told(10, -1), "range"),
+        (_told(2**41), "range"),
+        (_told(10, 0, 0, -1), "range"),
+        (_told(10, 0, 2**150), "range"),
+        (_told(10, 0, 0, 2**250), "range"),
+        (_told(0, 0, 1), "range"),
+        (_told(9, 0, 5, 5), "fewer than 10"),
+    ],
+)
+def test_bytes_that_can_not_be_are_refused(content: bytes, problem: str) -> None:
+    with pytest.raises(RemoteError, match=problem):
+        ColumnSums.parse(content, 1)
+
+
+@given(st.binary(min_size=128, max_size=128))
+def test_whatever_is_taken_gives_numbers_that_a_model_can_hold(content: bytes) -> None:
+    try:
+        found = ColumnSums.parse(content, 1)
+    except RemoteError:
+        return
+    assert np.isfinite(found.pooled()).all()
+
+
+def test_the_worst_that_is_taken_gives_numbers_that_a_model_can_hold() -> None:
+    """One member could else end a study: no site can train on a model that is not finite."""
+    found = ColumnSums.parse(_told(10, 0, -10 * 2**132, 10 * 2**192), 1)
+    assert np.isfinite(found.pooled()).all()
+
+
+def test_a_model_keeps_the_columns_with_which_it_has_learned() -> None:
+    layout = (TensorLayout("0.pooled", "F32", (4, 1)), TensorLayout("1.weight", "F32", (1,)))
+    fresh = serialise({"0.pooled": np.zeros((4, 1), np.float32), "1.weight": np.ones(1, np.float32)}, layout)
+    known = pooled(np.arange(20, dtype=np.float32)[:, None])
+    assert columns_to_tell(fresh) == 1
+    assert columns_to_tell(with_pooled(fresh, known)) == 0
+    assert columns_to_tell(serialise({"1.weight": np.ones(1, np.float32)}, layout[1:])) == 0
+    with pytest.raises(RemoteError, match="no place"):
+        with_pooled(fresh, np.zeros((4, 2), np.float32))

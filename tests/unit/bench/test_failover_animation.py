@@ -1,0 +1,58 @@
+"""The README's picture: whole in itself, small, and its last frame tells the story without motion."""
+
+import re
+from xml.etree import ElementTree
+
+import pytest
+
+from bench.failover_animation import Recording, draw
+
+SVG = "{http://www.w3.org/2000/svg}"
+MOST_BYTES = 60_000
+
+RECORDING = Recording(
+    nodes=["node0", "node1", "node2", "node3", "node4"],
+    round=6,
+    leader="node2",
+    successor="node4",
+    opened_s=-1.14,
+    elected_s=0.634,
+    committed_s=2.297,
+    updates=4,
+    trained={"node0": -1.0, "node1": -0.9, "node2": -0.8, "node3": -0.9, "node4": -0.9},
+    received={"node4": -0.65, "node3": -0.52, "node1": -0.05},
+    received_again={"node4": 1.0, "node3": 1.04, "node1": 1.78, "node0": 2.2},
+)
+
+
+@pytest.fixture(scope="module")
+def svg() -> str:
+    return draw(RECORDING)
+
+
+def test_it_needs_nothing_else(svg: str) -> None:
+    assert len(svg.encode()) < MOST_BYTES
+    assert re.findall(r"https?://[^\"]+|url\(|@import|<script|<image|href", svg) == ["http://www.w3.org/2000/svg"]
+
+
+def test_without_motion_it_shows_how_the_story_ends(svg: str) -> None:
+    hidden = set(re.findall(r"\.(\w+) \{ opacity: 0 \}", svg))
+    texts = [
+        "".join(text.itertext())
+        for text in ElementTree.fromstring(svg).iter(f"{SVG}text")  # noqa: S314 - our own
+        if not hidden & set(text.get("class", "").split())
+    ]
+    story = ["node4 leads.", "Nothing is lost.", "0.00 s", "kill -9 node2", "It had 3 of the 5 updates of round 6."]
+    story += ["0.63 s", "node4 is elected", "2.30 s", "Round 6 is committed", "4 updates, and nobody trained twice."]
+    assert [text for text in texts if text in story] == story
+    assert "node2 is killed." not in texts
+    assert sorted(text for text in texts if re.fullmatch(r"node\d", text)) == RECORDING.nodes
+
+
+def test_each_moment_has_its_place_and_none_goes_back(svg: str) -> None:
+    frames = re.findall(r"@keyframes at\d+ \{ (.*?) \} \}", svg)
+    assert len(frames) > 20
+    for frame in frames:
+        steps = [float(percent) for percent in re.findall(r"([\d.]+)%", frame)]
+        assert steps == sorted(steps), frame
+        assert 0 <= steps[0] <= steps[-1] <= 100

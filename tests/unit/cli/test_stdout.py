@@ -1,0 +1,83 @@
+"""Programs read what commands answer: each row in a line, whatever becomes of the reader."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from appliance.cli.main import main
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from tests.ports import free_ports
+from tests.unit.operator.entries import details
+from tests.unit.operator.fake import FakeNode, served
+
+PROGRAM = [sys.executable, "-m", "p2pfl_node"]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Path:
+    """The folder of a node that is yet to run."""
+    return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
+
+
+@pytest.mark.parametrize("answer", [["--help"], ["pki", "show", "--config", "node.toml"]], ids=" ".join)
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_full_disk_is_one_sentence(node: Path, answer: list[str], unbuffered: str) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONUNBUFFERED": unbuffered}
+    with Path("/dev/full").open("wb") as full:
+        ran = subprocess.run(
+            [*PROGRAM, *answer], cwd=node, env=environment, stdout=full, stderr=subprocess.PIPE, text=True, check=False
+        )
+    assert (ran.returncode, ran.stderr) == (1, "Error: the answer can't be written (No space left on device)\n")
+
+
+def test_a_reader_that_has_seen_enough_ends_the_command_quietly() -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    try:
+        ran = subprocess.run([*PROGRAM, "--help"], stdout=writing, stderr=subprocess.PIPE, check=False)
+    finally:
+        os.close(writing)
+    assert (ran.returncode, ran.stderr) == (128 + 13, b"")
+
+
+def test_letters_that_the_reader_lacks_are_written_in_another_way(node: Path) -> None:
+    folder = node.rename(node.with_name("Łódź"))
+    environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONIOENCODING": "latin-1"}
+    command = [*PROGRAM, "pki", "show", "--config", str(folder / "node.toml")]
+    ran = subprocess.run(command, env=environment, capture_output=True, check=False)
+    assert (ran.returncode, ran.stderr) == (0, b"")
+    assert rb"\u0141\xf3d\u017a/tls/node.pem".replace(rb"\xf3", b"\xf3") in ran.stdout
+
+
+async def test_a_row_is_one_line_however_long_its_name(node: Path) -> None:
+    fake, name = FakeNode(), "the-study-with-the-longest-name-that-a-study-of-this-cluster-has"[:63]
+    study = msgspec.structs.replace(details().study, name=name)
+    fake.details = [details(study)]
+    async with served(fake, node / "state"):
+        words = ["study", "list", "--config", str(node / "node.toml")]
+        answered = await asyncio.to_thread(CliRunner(env={"COLUMNS": "80"}).invoke, main, words)
+    _, _, row = answered.stdout.splitlines()
+    assert row.startswith(f"{name}  ")
+    assert "trains: round 13; not approved by node2" in row
+
+
+async def test_a_program_can_watch_the_status(node: Path) -> None:
+    async with served(FakeNode(), node / "state"):
+        watching = await asyncio.create_subprocess_exec(
+            *PROGRAM, "status", "--watch", "--config", str(node / "node.toml"), stdout=asyncio.subprocess.PIPE
+        )
+        assert watching.stdout is not None
+        try:
+            async with asyncio.timeout(60):
+                for _ in range(2):
+                    while not (await watching.stdout.readline()).startswith(b"node0 leads."):
+                        pass
+        finally:
+            watching.terminate()
+            await watching.wait()

@@ -1,0 +1,22 @@
+"""Which peers count as up."""
+
+from appliance.common.ids import Monotonic
+from appliance.consensus.peers import PAUSES_UP, PING_AFTER, Liveness
+
+T0 = Monotonic(100.0)
+
+
+def test_a_peer_is_doubted_if_it_was_silent_until_it_speaks_again() -> None:
+    liveness = Liveness(["node1", "node2"], T0)
+    for peer in ("node1", "node2"):
+        liveness.heard(peer, T0)
+    now = Monotonic(T0 + 0.2)
+    liveness.doubt("node1", 0.25, now)
+    assert liveness.live(now) == {"node1", "node2"}, "it may only be late"
+    for _ in range(2):
+        liveness.doubt("node1", 0.0, now)
+        liveness.doubt("a stranger", 0.0, now)
+        assert liveness.live(now) == {"node2"}
+    liveness.heard("node1", now)
+    assert liveness.live(now) == {"node1", "node2"}
+    assert not liveness.live(Monotonic(now + PAUSES_UP * PING_AFTER[0] + 0.1))

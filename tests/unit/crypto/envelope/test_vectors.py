@@ -1,0 +1,49 @@
+"""The vectors of docs/internals/protocol.md, section 2: some envelopes open, all others must be refused."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from appliance.common.errors import RemoteError
+from appliance.crypto.envelope.header import parse_header
+from appliance.crypto.envelope.keys import PrivateKey
+from appliance.crypto.envelope.seal import content_key_of, open_envelope, open_under_key, seal_content
+from tests.vectors.make_envelopes import recipient
+
+CASES: dict[str, Any] = json.loads((Path(__file__).parents[3] / "vectors" / "envelopes.json").read_text())
+ROUND_KEY = bytes.fromhex(CASES["round_key"])
+SECRET = bytes.fromhex(CASES["reply_secret"])
+KEYS: dict[str, PrivateKey] = {
+    "rsa": recipient(hybrid=False),
+    "rsa+mlkem768": recipient(hybrid=True),
+    "rsa, reply": recipient(hybrid=False, secret=SECRET),
+    "rsa+mlkem768, reply": recipient(hybrid=True, secret=SECRET),
+}
+
+
+def _open(case: dict[str, str]) -> bytes:
+    envelope, key = bytes.fromhex(case["envelope"]), case["key"]
+    return open_envelope(envelope, KEYS[key]) if key in KEYS else open_under_key(envelope, ROUND_KEY)
+
+
+@pytest.mark.parametrize("case", CASES["golden"], ids=lambda case: str(case["name"]))
+def test_golden(case: dict[str, str]) -> None:
+    assert _open(case) == bytes.fromhex(case["payload"])
+
+
+@pytest.mark.parametrize("case", CASES["golden"], ids=lambda case: str(case["name"]))
+def test_the_same_parts_make_the_same_bytes(case: dict[str, str]) -> None:
+    envelope, payload = bytes.fromhex(case["envelope"]), bytes.fromhex(case["payload"])
+    header = parse_header(envelope)
+    assert (header.term, header.round) == (CASES["term"], CASES["round"])
+    content_key = content_key_of(header, KEYS[case["key"]]) if case["key"] in KEYS else ROUND_KEY
+    assert seal_content([payload[:5], payload[5:]], content_key, header) == envelope
+
+
+@pytest.mark.parametrize("case", CASES["refused"], ids=lambda case: str(case["name"]))
+def test_refused(case: dict[str, str]) -> None:
+    with pytest.raises(RemoteError) as refusal:
+        _open(case)
+    assert refusal.value.reason == case["reason"]

@@ -1,0 +1,137 @@
+"""Sites that sum their updates, without a network: each has a disk, and all say the same things to one another."""
+
+import secrets
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.serialization import Arrays, serialise
+from appliance.common.ids import Digest, NodeName, digest_of
+from appliance.common.model_metadata import GlobalModel, MaskedSum, ModelLayout, RoundKind, TensorLayout
+from appliance.common.settings import Aggregation, Privacy
+from appliance.common.study import FirstModel, Study
+from appliance.exchange.secagg.jobs import MOST, SecAggJobs
+from appliance.exchange.secagg.masking import MaskAgreement
+from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
+from appliance.exchange.secagg.unmasking import SeedRecovery
+from appliance.protocol.secagg_messages import Cohort, UnmaskShares
+from appliance.rounds.plan import RoundPlan
+from appliance.storage.files import open_folder
+from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
+from appliance.storage.temp_files import SpoolFile
+
+SUM = Privacy(exchange="sum")
+LAYOUT: ModelLayout = (TensorLayout("bias", "F32", (3,)), TensorLayout("weight", "F32", (3, 40_000)))
+ROUND = 4
+NO_BASE = digest_of(b"")
+
+
+def agreed(
+    members: Sequence[NodeName], holders: Sequence[NodeName], threshold: int, base: Digest = NO_BASE
+) -> dict[NodeName, MaskAgreement]:
+    """Return the agreements of all holders, after they have asked and answered."""
+    names = tuple(sorted(holders))
+    roster = Cohort("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
+    found = {name: MaskAgreement(name, roster, threshold, secrets.token_bytes) for name in names}
+    for name, asking in found.items():
+        for member in asking.missing:
+            answer = found[member].answer(name, asking.key)
+            assert answer is not None
+            asking.take(member, answer)
+    return found
+
+
+class Site:
+    """One site's disk, and what it does."""
+
+    def __init__(self, folder: Path, base: bytes) -> None:
+        self.models, self.updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
+        open_folder(folder / "arriving")
+        self.work = SecAggJobs(self.models, self.updates, partial(SpoolFile, folder / "arriving"))
+        self.locks = ShareStore(folder / "locks")
+        self.models.put(base)
+
+    def keep(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
+        """Have a finished update."""
+        with self.updates.weights.arriving() as file:
+            file.write(weights)
+            digest = file.keep()
+        self.updates.keep(PendingUpdate(secrets.token_bytes(16), "loans", ROUND, base, samples, counts), digest)
+
+
+class Sites:
+    """All sites of a study, in its round ``ROUND``."""
+
+    def __init__(
+        self,
+        folder: Path,
+        count: int,
+        *,
+        kind: RoundKind = "train",
+        aggregation: Aggregation = Aggregation(),  # noqa: B008 - frozen
+        most_samples: int = 1000,
+        columns: int = 0,
+    ) -> None:
+        self.before = weights_of(0)
+        content = serialise(self.before, LAYOUT, {MOST: str(most_samples)})
+        self.base = digest_of(content)
+        self.sites = {f"node{number}": Site(folder / str(number), content) for number in range(count)}
+        study = Study("loans", aggregation=aggregation, privacy=SUM)
+        head = GlobalModel("loans", 3, ROUND - 1, 1, "node0", self.base, None, count, count, 1, 0.0)
+        self.agenda = RoundPlan(study, FirstModel(self.base, classes=2, columns=columns), head, ROUND, kind)
+
+    def train(self, updates: Mapping[NodeName, tuple[Arrays, int]], counts: Mapping[NodeName, bytes]) -> None:
+        """Have each site finish an update."""
+        untold = Counts.none(2).encode()
+        for name, (weights, samples) in updates.items():
+            self.sites[name].keep(serialise(weights, LAYOUT), samples, self.base, counts.get(name, untold))
+
+    def lock(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
+        """Agree, mask, add up, and store the sum everywhere."""
+        self.agreements = agreed(members, list(self.sites), threshold, self.base)
+        for name, agreement in self.agreements.items():
+            held = tuple(agreement.held[member] for member in agreement.roster.members)
+            self.sites[name].locks.keep(CohortSecrets(agreement.id, ROUND, agreement.lock, held))
+        self.masked = {name: self._mask(name) for name in sorted(members)}
+        roster = self.agreements["node0"].roster
+        digests = {site.work.add(self.masked) for site in self.sites.values()}
+        [digest] = digests
+        names = roster.members, roster.holders
+        return MaskedSum("loans", ROUND, 1, "node0", self.base, roster.id, digest, *names, len(self.sites))
+
+    def _mask(self, name: NodeName) -> memoryview:
+        masked = self.sites[name].work.mask(self.agreements[name], self.agenda)
+        assert isinstance(masked, memoryview)
+        return masked
+
+    def unlock(self, locked: MaskedSum, holders: Sequence[NodeName], threshold: int = 2) -> list[bytes] | None:
+        """Return the locks, if these holders can put them together."""
+        opening = SeedRecovery(locked, threshold)
+        for holder in holders:
+            held = self.sites[holder].locks.claim(locked.round, locked.roster, locked.base)
+            assert held is not None
+            opening.take(holder, UnmaskShares(locked.roster, held.lock, held.shares, bytes(32)))
+        found = opening.locks()
+        return None if found is None else list(found)
+
+    def settings(self, **changes: object) -> RoundPlan:
+        """Return the agenda with other things in it."""
+        return RoundPlan(**{name: getattr(self.agenda, name) for name in self.agenda.__slots__} | changes)
+
+
+def weights_of(seed: int, spread: float = 0.1) -> Arrays:
+    """Return some weights."""
+    random = np.random.default_rng(seed)
+    return {tensor.name: random.normal(0, spread, tensor.shape).astype(np.float32) for tensor in LAYOUT}
+
+
+def held_of(agreement: MaskAgreement) -> CohortSecrets:
+    """Return what a node keeps of an agreement."""
+    shares = tuple(agreement.held[member] for member in agreement.roster.members)
+    return msgspec.convert(
+        msgspec.to_builtins(CohortSecrets(agreement.id, ROUND, agreement.lock, shares)), CohortSecrets
+    )

@@ -1,0 +1,70 @@
+"""Why a site is not in a sum: the lineage names the cause, and calls only a slow site late."""
+
+import dataclasses
+
+import pytest
+
+from appliance.common.absence import Absence
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Privacy
+from appliance.exchange.secagg.aggregator import SecAggCollector
+from appliance.protocol.messages import Participation, UpdateReady
+from appliance.rounds.members import Attendance
+from tests.unit.rounds.entries import agenda, chair, model
+
+NOW, DEADLINE = Monotonic(0.0), Monotonic(60.0)
+QUICK = ("node0", "node1", "node2")
+
+
+class Round:
+    """Four sites, of which all but node3 have finished. ``sites``: of an earlier sum on the same model."""
+
+    def __init__(self, sites: tuple[str, ...] | None = None) -> None:
+        study = dataclasses.replace(agenda(model(0), privacy=Privacy("sum")), sites=sites)
+        leader = chair(4)
+        self.electorate = leader.electorate
+        self.electorate.study = study.study
+        self.electorate.set_live(self.electorate.members)
+        self.attendance = Attendance(study, NOW, DEADLINE)
+        self.gathering = SecAggCollector(study, leader)
+        for site in QUICK:
+            self.attendance.hear(site, UpdateReady(1, 1))
+
+    def name_sites(self, now: Monotonic = NOW) -> None:
+        self.gathering.look(self.attendance, now)
+        assert self.gathering.roster is not None
+        assert self.gathering.roster.members == QUICK
+
+    @property
+    def missing(self) -> dict[str, Absence]:
+        return self.gathering.missing(self.attendance)
+
+
+def test_a_site_that_still_trains_at_the_deadline_is_late() -> None:
+    round_ = Round()
+    round_.name_sites(DEADLINE)
+    assert round_.missing == {"node3": "late"}
+
+
+@pytest.mark.parametrize("why", ["approval", "trainer", "hours"])
+def test_a_site_that_becomes_able_while_the_others_mask_is_not_late(why: Absence) -> None:
+    round_ = Round()
+    round_.attendance.hear("node3", Participation(1, 1, absence=why))
+    round_.name_sites()
+    round_.attendance.hear("node3", Participation(1, 1))
+    assert round_.missing == {"node3": why}
+
+
+def test_a_site_that_comes_back_while_the_others_mask_is_not_late() -> None:
+    round_ = Round()
+    round_.electorate.set_live(frozenset(QUICK))
+    round_.name_sites()
+    round_.electorate.set_live(round_.electorate.members)
+    assert round_.missing == {"node3": "down"}
+
+
+def test_a_site_that_an_earlier_sum_keeps_out_is_not_late() -> None:
+    round_ = Round(sites=QUICK)
+    round_.attendance.hear("node3", UpdateReady(1, 1))
+    round_.name_sites()
+    assert round_.missing == {"node3": "repeated"}

@@ -1,0 +1,119 @@
+"""Section 6 of docs/internals/protocol.md, written again from the page alone, against what the product sends.
+
+Only private keys are taken from the product. A change that fails here changes the protocol: write it into the page.
+"""
+
+import hashlib
+import hmac
+import struct
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.ciphers.algorithms import AES
+from cryptography.hazmat.primitives.ciphers.modes import CTR
+
+from tests.unit.exchange.secagg.sites import LAYOUT, Sites, weights_of
+
+ROWS = {"node0": 96, "node1": 192, "node2": 256, "node3": 384}
+"""Of the members; node4 only holds shares."""
+MOST_SAMPLES = 1000
+PRIME = 2**521 - 1
+
+
+def packed(value: Any) -> bytes:
+    """Return the shortest msgpack of a short value."""
+    match value:
+        case str():
+            raw = value.encode()
+            return (bytes([0xA0 | len(raw)]) if len(raw) < 32 else bytes([0xD9, len(raw)])) + raw
+        case tuple():
+            return bytes([0x90 | len(value)]) + b"".join(map(packed, value))
+        case dict():
+            return bytes([0x80 | len(value)]) + b"".join(packed(key) + packed(each) for key, each in value.items())
+    return bytes([value])
+
+
+def hkdf(secret: bytes, info: bytes) -> bytes:
+    return hmac.digest(hmac.digest(bytes(32), secret, "sha256"), info + b"\1", "sha256")
+
+
+def stream(key: bytes, count: int) -> Any:
+    return np.frombuffer(Cipher(AES(key), CTR(bytes(16))).encryptor().update(bytes(4 * count)), "<u4")
+
+
+class Page:
+    """What the page says of one roster."""
+
+    def __init__(self, sites: Sites) -> None:
+        self.found = sites.agreements
+        self.roster = self.found["node0"].roster
+        names = ["cluster", "leader", "term", "study", "study_digest", "round", "attempt", "base"]
+        names += ["voters", "members", "holders"]
+        content = packed({"type": "Roster"} | {name: getattr(self.roster, name) for name in names})
+        self.id = hashlib.sha256(b"p2pfl-node/roster/1\0" + content).digest()
+        self.answers: dict[tuple[str, str], Any] = {
+            (a, b): self.found[a].answer(b, self.found[b].key) for a, b in permutations(ROWS, 2)
+        }
+        self.answers |= {(a, "node4"): self.found[a].answer("node4", self.found["node4"].key) for a in ROWS}
+
+    def kem(self, a: str, b: str) -> tuple[bytes, bytes]:
+        """The secret that a made for b; b's ML-KEM key and a's ciphertext."""
+        ciphertext = self.answers[a, b].kem
+        return self.found[b]._kem.decapsulate(ciphertext), self.found[b].key.kem_key + ciphertext
+
+    def key(self, label: bytes, a: str, b: str, *kems: tuple[bytes, bytes]) -> bytes:
+        publics = [self.found[name].key.public_key for name in (a, b)]
+        shared = self.found[a]._private.exchange(X25519PublicKey.from_public_bytes(publics[1]))
+        names = b"".join(struct.pack(">H", len(name)) + name.encode() for name in (a, b))
+        info = label + b"\0" + self.id + names + b"".join(publics) + b"".join(seen for _, seen in kems)
+        return hkdf(shared + b"".join(secret for secret, _ in kems), info)
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Sites:
+    sites = Sites(tmp_path, 5, most_samples=MOST_SAMPLES)
+    sites.train({name: (weights_of(place + 1), rows) for place, (name, rows) in enumerate(ROWS.items())}, {})
+    sites.lock(list(ROWS), threshold=3)
+    return sites
+
+
+def test_what_a_member_sends_opens_as_the_page_says(sites: Sites) -> None:
+    page = Page(sites)
+    assert page.id == page.roster.id
+    step = (2**31 - 1) // len(ROWS) / 8
+    for place, (me, rows) in enumerate(ROWS.items()):
+        numbers = np.frombuffer(sites.masked[me], "<u4")
+        numbers = numbers - stream(page.found[me].lock, len(numbers))
+        for peer in ROWS.keys() - {me}:
+            low, high = sorted((me, peer))
+            key = page.key(b"p2pfl-node/sum-mask/1", low, high, page.kem(low, high), page.kem(high, low))
+            mask = stream(key, len(numbers))
+            numbers = numbers - mask if me == low else numbers + mask
+        assert numbers[:5].tolist() == [rows, 0, 0, 0, 1]
+        after = weights_of(place + 1)
+        change = np.concatenate([(after[t.name].astype(float) - sites.before[t.name]).ravel() for t in LAYOUT])
+        expected = np.rint(np.clip(change, -8, 8) * step * rows / MOST_SAMPLES).astype(np.int64)
+        told = numbers[-len(change) :].view(np.int32)
+        assert np.abs(told - expected).max() <= 1, "but for the last bit of a rounding"
+
+
+def test_three_holders_put_a_lock_together_as_the_page_says(sites: Sites) -> None:
+    page, lock = Page(sites), sites.agreements["node2"].lock
+    shares = {}
+    for holder in ("node0", "node1", "node4"):
+        key = page.key(b"p2pfl-node/sum-share/1", "node2", holder, page.kem("node2", holder))
+        opened = AESGCM(key).decrypt(bytes(12), page.answers["node2", holder].sealed, page.id)
+        assert opened[:32] == hashlib.sha256(b"p2pfl-node/lock/1\0" + lock).digest()
+        shares[page.roster.holders.index(holder) + 1] = int.from_bytes(opened[32:], "big")
+    total = 0
+    for x, y in shares.items():
+        for z in shares.keys() - {x}:
+            y = y * z * pow(z - x, -1, PRIME) % PRIME  # noqa: PLW2901
+        total = (total + y) % PRIME
+    assert total.to_bytes(32, "big") == lock

@@ -1,0 +1,448 @@
+"""The work of both threads, joined without a network: what a participant seals, an aggregator opens, and back."""
+
+import secrets
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+import pytest
+import safetensors.numpy
+
+from appliance.aggregation.column_statistics import columns_of
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.serialization import Array, parse, parse_model, serialise
+from appliance.common.clock import system_clock
+from appliance.common.errors import ApplianceError, RemoteError
+from appliance.common.ids import Digest
+from appliance.common.model_metadata import Encoding, RoundKind
+from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, Delivery, Training
+from appliance.common.study import FirstModel, Study
+from appliance.crypto.envelope.header import parse_header
+from appliance.exchange.aggregator_jobs import AggregatorJobs
+from appliance.exchange.interfaces import KeyPool
+from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
+from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.blind_tokens import Wallet
+from appliance.exchange.sealed.update_encoder import UpdateEncoder
+from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
+from appliance.rounds.exchange import FinishedUpdate
+from appliance.site.work import WorkKind, WorkOrder
+from appliance.storage.evaluations import EvaluationStore
+from appliance.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
+from appliance.trainer import datasets
+from appliance.trainer.approvals import Approvals
+from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.session import Session
+from appliance.trainer.task import Task
+from appliance.trainer.trainer import Trainer
+from tests.unit.storage.test_models import keep
+from tests.virtual.trainer import VirtualTrainer
+
+MEAN = Aggregation()
+
+
+class Pair:
+    """A leader's and a participant's work, each with its own disk."""
+
+    def __init__(
+        self,
+        folder: Path,
+        keys: KeyPool,
+        settings: Aggregation = MEAN,
+        encoding: Encoding = "float32",
+        task: Task | None = None,
+    ) -> None:
+        trainer = Trainer(Training(), task or AnnTask(datasets.load(Data(shards=20), folder / "data")))
+        self.session = Session(trainer, 0.0, folder / "checkpoint", system_clock)
+        self.layout = trainer.layout
+        self.keys, self.trainer = keys, trainer
+        self.study = Study("digits", aggregation=settings, delivery=Delivery(compression=encoding))
+        self.counts = self.no_counts = Counts.none(trainer.classes).encode()
+        self.leader_models, self.models = ModelStore(folder / "leader"), ModelStore(folder / "models")
+        self.folder = folder / "update"
+        self.updates, self.residuals = UpdateStore(folder / "update"), ResidualStore(folder / "update")
+        self.leader = self.leading()
+        self.wallet = Wallet(secrets.token_bytes(32))
+        self.participant = self.restarted()
+        self.token_key = b""
+        self.base = self.leader_models.put(trainer.initial_model())
+        learned = trainer.fingerprint, trainer.classes, columns_of(self.layout)
+        self.first = FirstModel(self.base, *learned, metrics=trainer.metrics)
+        self.announce(1)
+
+    def leading(self) -> AggregatorJobs:
+        """Return the leader's work as it begins."""
+        return AggregatorJobs(self.leader_models, self.keys, secrets.token_bytes, folder=self.folder / "collected")
+
+    def restarted(self) -> ParticipantJobs:
+        """Return the participant's work as it begins, with what is on its disk."""
+        return ParticipantJobs(
+            VirtualTrainer(Approvals(self.folder, "all"), lambda _: self.session, self.models, self.updates, batches=1),
+            self.models,
+            self.updates,
+            self.keys,
+            secrets.token_bytes,
+            judgements=EvaluationStore(self.folder / "judgements"),
+            encoder=UpdateEncoder(self.models, self.residuals),
+            wallet=self.wallet,
+        )
+
+    def order(self, kind: WorkKind = "train") -> WorkOrder:
+        """Return what the node asks of its trainer in round 1."""
+        first = self.first
+        return WorkOrder(kind, 1, self.base, self.study, first.task, first.classes, first.columns, first.metrics)
+
+    def train(self, kind: WorkKind = "train") -> FinishedUpdate | None:
+        """Have the participant train for round 1."""
+        return self.participant.train(self.participant.assign(self.order(kind)))
+
+    def announce(self, term: int) -> None:
+        key_id, public_key = self.leader.begin(term)
+        self.announcement = LeaderKeyAnnouncement(
+            cluster="c", leader="node0", term=term, key_id=key_id, public_key=public_key
+        )
+
+    def elect(self, term: int) -> None:
+        """Let a node lead that has done nothing yet, and has of all that was before only the base model's bytes."""
+        content = self.leader_models.get(self.base)
+        assert isinstance(content, bytes)
+        self.leader_models = ModelStore(self.folder / f"leader{term}")
+        assert self.leader_models.put(content) == self.base
+        self.leader = self.leading()
+        self.announce(term)
+
+    def start_round(self, term: int = 1, *, kind: RoundKind = "train") -> None:
+        """Open round 1, and give the participant its token."""
+        self.encoding: Encoding = self.study.delivery.compression if kind == "train" else "float32"
+        self.token_key = self.leader.start_round(1, self.base, self.study, self.first, kind=kind)
+        wanted = self.participant.ask_token(term, 1, self.token_key)
+        signed = self.leader.sign_token("node1", wanted.blinded)
+        assert (signed.term, signed.round) == (term, 1)
+        self.participant.take_token(self.token_key, signed.signature)
+
+    def fetch_base(self) -> Digest:
+        request = self.leader.open(self.participant.seal_request(self.base, self.announcement).envelope)
+        assert isinstance(request, ModelRequest)
+        answer = self.answered(self.leader.serve(request))
+        assert isinstance(answer, str)
+        return answer
+
+    def deliver(self, update: FinishedUpdate) -> OpenedUpdate:
+        sealed = self.participant.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
+        assert isinstance(sealed, EnvelopeMessage)
+        opened = self.leader.open(sealed.envelope)
+        assert isinstance(opened, OpenedUpdate)
+        return opened
+
+    def answered(self, sealed: EnvelopeMessage | None) -> OpenedReceipt | Digest:
+        assert isinstance(sealed, EnvelopeMessage)
+        return self.participant.open_answer(sealed.envelope, parse_header(sealed.envelope).key_id)
+
+    def keep(self, weights: bytes, samples: int = 10) -> FinishedUpdate:
+        update_id = secrets.token_bytes(16)
+        keep(
+            self.updates,
+            PendingUpdate(update_id, self.study.name, 1, self.base, samples, self.counts, weights=memoryview(weights)),
+        )
+        return FinishedUpdate(update_id, self.study.name, 1, self.base)
+
+
+@pytest.fixture
+def pair(tmp_path: Path, keys: KeyPool) -> Pair:
+    return Pair(tmp_path, keys)
+
+
+def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
+    assert pair.fetch_base() == pair.base
+    pair.start_round()
+    finished = pair.train()
+    assert finished is not None
+    opened = pair.deliver(finished)
+    assert (opened.update_id, opened.round, opened.base, opened.refusal) == (finished.update_id, 1, pair.base, "")
+    pair.leader.count(opened.handle)
+    receipt = pair.answered(pair.leader.answer(opened.handle, accepted=True, reason=""))
+    assert isinstance(receipt, OpenedReceipt)
+    assert receipt.receipt.accepted
+    assert receipt.leader_key_id == pair.announcement.key_id
+    proposed = pair.leader.aggregate().digest
+    body = pair.leader.seal_proposed(proposed)
+    assert pair.participant.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
+    kept = pair.updates.get()
+    assert isinstance(kept, PendingUpdate)
+    assert pair.models.get(proposed) == bytes(kept.weights), "the average of one update is that update"
+    pair.participant.forget(b"another one's id", b"")
+    assert isinstance(pair.updates.get(), PendingUpdate)
+    pair.participant.forget(finished.update_id, b"")
+    assert not isinstance(pair.updates.get(), PendingUpdate)
+
+
+def test_a_bad_update_is_refused_with_a_reason_and_another_still_counts(pair: Pair) -> None:
+    pair.fetch_base()
+    good = pair.models.get(pair.base)
+    assert isinstance(good, bytes)
+    arrays = {name: array.copy() for name, array in parse(good, pair.layout).items()}
+    arrays[next(iter(arrays))].flat[0] = np.nan
+    pair.start_round()
+    for weights, samples, reason in (
+        (serialise(arrays, pair.layout), 10, "not finite"),
+        (b"rubbish", 10, ""),
+        (good, 0, "at least|1 to"),
+    ):
+        opened = pair.deliver(pair.keep(weights, samples))
+        assert opened.refusal
+        assert not reason or any(part in opened.refusal for part in reason.split("|"))
+        assert pair.leader.answer(opened.handle, accepted=False, reason=opened.refusal) is not None
+    opened = pair.deliver(pair.keep(good))
+    pair.leader.count(opened.handle)
+    assert pair.leader.aggregate().digest == pair.base
+
+
+def test_an_update_of_a_term_that_has_ended_makes_no_model(pair: Pair) -> None:
+    pair.fetch_base()
+    good = pair.models.get(pair.base)
+    assert isinstance(good, bytes)
+    pair.start_round()
+    sealed = pair.participant.seal_update(pair.keep(good).update_id, pair.announcement, pair.token_key, "float32")
+    opened = pair.deliver(pair.keep(good))
+    assert isinstance(sealed, EnvelopeMessage)
+    pair.leader.end()
+    with pytest.raises(RemoteError):
+        pair.leader.open(sealed.envelope)
+    pair.announce(2)
+    pair.start_round(term=2)
+    with pytest.raises(ApplianceError, match="not here any more"):
+        pair.leader.count(opened.handle)
+    assert pair.leader.answer(opened.handle, accepted=True, reason="") is None
+    with pytest.raises(ApplianceError):
+        pair.leader.aggregate()
+
+
+def test_an_answer_is_opened_once(pair: Pair) -> None:
+    request = pair.leader.open(pair.participant.seal_request(pair.base, pair.announcement).envelope)
+    assert isinstance(request, ModelRequest)
+    sealed = pair.leader.serve(request)
+    pair.answered(sealed)
+    with pytest.raises(RemoteError, match="used already"):
+        pair.answered(sealed)
+
+
+def test_a_model_that_is_not_what_was_asked_for_is_never_stored(pair: Pair) -> None:
+    body = pair.leader.seal_proposed(pair.base)
+    with pytest.raises(RemoteError):
+        pair.participant.store_proposed(body, secrets.token_bytes(32), pair.base)
+    assert pair.models.digests() == frozenset()
+
+
+def test_training_stops_when_asked_and_without_its_base_says_so(pair: Pair) -> None:
+    with pytest.raises(ApplianceError, match="base model is not here"):
+        pair.train()
+    pair.fetch_base()
+    assignment = pair.participant.assign(pair.order())
+    pair.participant.stop()
+    assert pair.participant.train(assignment) is None
+    assert pair.train() is not None
+
+
+def test_the_first_model_is_the_trainers_and_says_what_it_is_of(pair: Pair) -> None:
+    made = pair.participant.make_first_model(pair.participant.assign(WorkOrder("first", 0, None, pair.study)))
+    assert made.digest == pair.base
+    assert (made.task, made.classes) == (pair.trainer.fingerprint, 10)
+    assert pair.models.digests() == {pair.base}
+    assert not pair.updates.weights.digests()
+
+
+def changed(pair: Pair, change: Callable[[Array], Array]) -> bytes:
+    """Return the base with each of its tensors changed."""
+    base = pair.leader_models.get(pair.base)
+    assert isinstance(base, bytes)
+    arrays = parse_model(base, pair.layout)
+    return serialise({tensor.name: change(arrays[tensor.name]) for tensor in pair.layout}, pair.layout)
+
+
+def count(pair: Pair, *updates: bytes, samples: int = 10) -> None:
+    for weights in updates:
+        opened = pair.deliver(pair.keep(weights, samples))
+        assert opened.refusal == ""
+        pair.leader.count(opened.handle)
+        assert pair.leader.answer(opened.handle, accepted=True, reason="") is not None
+
+
+@pytest.mark.parametrize("strategy", ["median", "trimmed-mean", "norm-clipping"])
+def test_the_configured_strategy_bears_an_attacker(
+    tmp_path: Path, keys: KeyPool, strategy: Literal["median", "trimmed-mean", "norm-clipping"]
+) -> None:
+    pair = Pair(tmp_path, keys, Aggregation(strategy))
+    pair.start_round()
+    honest = changed(pair, lambda array: array + np.float32(0.5))
+    hostile = changed(pair, lambda array: array - np.float32(1e30))
+    count(pair, honest, hostile, honest)
+    model = pair.leader_models.get(pair.leader.aggregate().digest)
+    assert isinstance(model, bytes)
+    expected = parse(honest, pair.layout)
+    most = 1.0 if strategy == "norm-clipping" else 0.0
+    for name, array in parse(model, pair.layout).items():
+        assert np.abs(array - expected[name]).max() <= most
+
+
+def test_each_round_begins_with_no_updates_and_the_last_ones_are_dropped(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys, Aggregation("median"))
+    for step in (0.5, 1.5):
+        update = changed(pair, lambda array, step=step: array + np.float32(step))  # type: ignore[misc]
+        pair.start_round()
+        count(pair, update, update, update)
+        assert pair.leader_models.get(pair.leader.aggregate().digest) == update
+        with pytest.raises(ApplianceError):
+            pair.leader.aggregate()
+
+
+def test_too_few_updates_for_the_strategy_never_make_a_model(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys, Aggregation("median"))
+    pair.start_round()
+    count(pair, *[changed(pair, lambda array: array)] * 2)
+    with pytest.raises(ValueError, match="needs 3"):
+        pair.leader.aggregate()
+
+
+def test_a_round_whose_base_the_strategy_lacks_makes_no_model(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys, Aggregation("norm-clipping"))
+    update = changed(pair, lambda array: array)
+    pair.start_round()
+    pair.leader_models.doom({pair.base})
+    pair.leader_models.sweep()
+    with pytest.raises(ApplianceError, match="not here"):
+        pair.leader.start_round(2, pair.base, pair.study, pair.first)
+    opened = pair.deliver(pair.keep(update))
+    with pytest.raises(ApplianceError, match="could not begin"):
+        pair.leader.count(opened.handle)
+    with pytest.raises(ApplianceError, match="could not begin"):
+        pair.leader.aggregate()
+
+
+def test_the_counts_of_all_counted_updates_make_the_metrics_of_the_base(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys)
+    content = pair.leader_models.get(pair.base)
+    assert isinstance(content, bytes)
+    here = pair.trainer.judge(content)
+    pair.counts = here.encode()
+    pair.start_round()
+    count(pair, changed(pair, lambda array: -array))
+    assert pair.leader.aggregate().judged == here.metrics()
+    # What is refused does not count, and each round begins with nothing.
+    pair.start_round()
+    pair.counts = b"no counts"
+    refused = pair.deliver(pair.keep(changed(pair, lambda array: array)))
+    assert refused.refusal == "the counts' length is wrong"
+    pair.counts = pair.no_counts
+    count(pair, changed(pair, lambda array: array))
+    assert pair.leader.aggregate().judged is None
+
+
+def test_a_former_model_is_brought_back_only_if_it_is_whole(pair: Pair) -> None:
+    assert pair.leader.bring_back(pair.base).digest == pair.base
+    [file] = pair.leader_models._folder.glob("*.safetensors")
+    file.write_bytes(b"damaged")
+    with pytest.raises(ApplianceError, match="did not hold what its name says"):
+        pair.leader.bring_back(pair.base)
+
+
+def test_more_samples_than_the_configuration_allows_are_refused(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys, Aggregation(most_samples=100))
+    pair.start_round()
+    update = changed(pair, lambda array: array)
+    assert pair.deliver(pair.keep(update, 100)).refusal == ""
+    assert pair.deliver(pair.keep(update, 101)).refusal == "an update must stand for 1 to 100 samples, not 101"
+
+
+def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) -> None:
+    pair.fetch_base()
+    good = pair.models.get(pair.base)
+    assert isinstance(good, bytes)
+    pair.start_round()
+    kept = pair.keep(good)
+    assert pair.deliver(kept).token
+    pair.leader.start_round(1, pair.base, pair.study, pair.first)
+    opened = pair.deliver(kept)
+    assert opened.token == b""
+    assert "not the leader's of this round" in opened.refusal
+    assert pair.participant.seal_update(kept.update_id, pair.announcement, b"another token key", "float32") is None
+    pair.leader.end()
+    with pytest.raises(RemoteError, match="no round is open"):
+        pair.leader.sign_token("node1", bytes(256))
+
+
+def commit(pair: Pair, term: int, step: float) -> bytes:
+    """Do a round of three updates, ``step`` further than the base; return the new model's bytes."""
+    pair.start_round(term)
+    count(pair, *[changed(pair, lambda array: array + np.float32(step))] * 3)
+    pair.base = pair.leader.aggregate().digest
+    model = pair.leader_models.get(pair.base)
+    assert isinstance(model, bytes)
+    return model
+
+
+@pytest.mark.parametrize("strategy", SERVER_OPTIMIZERS)
+def test_a_strategys_state_survives_its_leader(
+    tmp_path: Path, keys: KeyPool, strategy: Literal["fedavgm", "fedadam", "fedyogi"]
+) -> None:
+    """Whether one node led all the rounds or each another one, the models are the same bit for bit."""
+    steps, settings = [0.1, -0.2, 0.05, 0.0], Aggregation(strategy)
+    one, many = Pair(tmp_path / "one", keys, settings), Pair(tmp_path / "many", keys, settings)
+    assert one.base == many.base
+    expected = [commit(one, 1, step) for step in steps]
+    for term, step in enumerate(steps, start=2):
+        many.elect(term)
+        assert commit(many, term, step) == expected[term - 2]
+    last, before = (parse_model(content, one.layout) for content in (expected[3], expected[2]))
+    assert not np.array_equal(last["output.bias"], before["output.bias"]), "nobody moved in it: only the state did"
+
+
+def test_an_update_that_brings_state_is_refused(tmp_path: Path, keys: KeyPool) -> None:
+    pair = Pair(tmp_path, keys, Aggregation("fedadam"))
+    model = commit(pair, 1, 0.1)
+    pair.start_round()
+    assert pair.deliver(pair.keep(model)).refusal == "the model has 18 tensors, and 6 are expected"
+
+
+def test_a_tally_judges_the_base_and_makes_no_model(pair: Pair) -> None:
+    pair.fetch_base()
+    before = pair.leader_models.digests()
+    pair.start_round(kind="judge")
+    finished = pair.train("judge")
+    assert finished is not None
+    opened = pair.deliver(finished)
+    assert (opened.refusal, opened.samples) == ("", pair.trainer.samples)
+    pair.leader.count(opened.handle)
+    made = pair.leader.aggregate()
+    base = pair.models.get(pair.base)
+    assert isinstance(base, bytes)
+    assert (made.digest, made.judged) == (pair.base, pair.trainer.judge(base).metrics())
+    assert pair.leader_models.digests() == before
+
+
+def test_weights_are_refused_in_a_tally_and_asked_for_in_any_other_round(pair: Pair) -> None:
+    weights, nothing = changed(pair, lambda array: array), serialise({}, ())
+    pair.start_round(kind="judge")
+    assert pair.deliver(pair.keep(weights)).refusal == "the model has 6 tensors, and 0 are expected"
+    assert pair.deliver(pair.keep(nothing)).refusal == ""
+    pair.start_round()
+    assert pair.deliver(pair.keep(nothing)).refusal == "the model lacks the tensor hidden1.bias"
+    assert pair.deliver(pair.keep(weights)).refusal == ""
+
+
+def test_all_envelopes_of_a_tally_have_one_length(pair: Pair) -> None:
+    """Whatever a site has counted, and whatever wrote its empty model."""
+    pair.start_round(kind="judge")
+    base = pair.leader_models.get(pair.base)
+    assert isinstance(base, bytes)
+    lengths = set()
+    for counts, samples, nothing in (
+        (pair.no_counts, 1, serialise({}, ())),
+        (pair.trainer.judge(base).encode(), 10**12, safetensors.numpy.save({})),
+    ):
+        pair.counts = counts
+        kept = pair.keep(nothing, samples)
+        sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
+        assert isinstance(sealed, EnvelopeMessage)
+        lengths.add(len(sealed.envelope))
+    assert len(lengths) == 1

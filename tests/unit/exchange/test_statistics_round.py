@@ -1,0 +1,68 @@
+"""A round in which sites sum up their columns: from the trainer through sealed envelopes into the model."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_tell
+from appliance.aggregation.serialization import network_in, parse_model, serialise
+from appliance.common.settings import Data
+from appliance.exchange.interfaces import KeyPool
+from appliance.protocol.messages import EnvelopeMessage
+from appliance.trainer.tabular.task import tabular
+from tests.unit.exchange.test_jobs import Pair
+
+OPTIONS = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income"], "hidden": [4]}
+
+
+@pytest.fixture
+def pair(tmp_path: Path, keys: KeyPool) -> Pair:
+    path = tmp_path / "t.csv"
+    path.write_text("income,paid\n" + "".join(f"{number},{'yes' if number > 30 else 'no'}\n" for number in range(60)))
+    pair = Pair(tmp_path, keys, task=tabular(Data("table", path), OPTIONS, tmp_path))
+    pair.fetch_base()
+    pair.start_round(kind="describe")
+    return pair
+
+
+def test_the_leader_writes_what_all_sites_know_into_the_model(pair: Pair) -> None:
+    """One site's trainer, and another one's sums."""
+    finished = pair.train("describe")
+    assert finished is not None
+    first = pair.deliver(finished)
+    others = np.full((40, 2), 100.0, np.float32)
+    pair.counts = ColumnSums.of(others).encode()
+    second = pair.deliver(pair.keep(serialise({}, ())))
+    for opened in (first, second):
+        assert opened.refusal == ""
+        pair.leader.count(opened.handle)
+    made = pair.leader.aggregate()
+    assert made.judged is None
+    base, model = pair.leader_models.need(pair.base, "it"), pair.leader_models.need(made.digest, "it")
+    layout = network_in(model)
+    before, after = parse_model(base, layout), parse_model(model, layout)
+    assert [name for name in after if not np.array_equal(after[name], before[name])] == ["0.pooled"]
+    own = pair.trainer.sums()
+    assert np.array_equal(after["0.pooled"], (own + ColumnSums.of(others)).pooled())
+    assert after["0.pooled"][0].tolist() == [own.columns[0][0] + 40] * 2
+    assert (columns_to_tell(base), columns_to_tell(model)) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    "content", [b"", bytes(100), ColumnSums(((3, 0, 5, 9),) * 2).encode(), ColumnSums.none(3).encode()]
+)
+def test_sums_that_can_not_be_are_refused(pair: Pair, content: bytes) -> None:
+    pair.counts = content
+    assert "sums" in pair.deliver(pair.keep(serialise({}, ()))).refusal
+
+
+def test_all_envelopes_have_one_length(pair: Pair) -> None:
+    lengths = set()
+    for counts, samples in ((ColumnSums.none(2), 1), (ColumnSums.of(np.full((999, 2), -1e17, np.float32)), 10**12)):
+        pair.counts = counts.encode()
+        kept = pair.keep(serialise({}, ()), samples)
+        sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
+        assert isinstance(sealed, EnvelopeMessage)
+        lengths.add(len(sealed.envelope))
+    assert len(lengths) == 1

@@ -1,0 +1,53 @@
+"""What stands outside on a message: the same on both sides, and nothing else than the protocol allows."""
+
+import pytest
+
+from appliance.common.errors import RemoteError
+from appliance.mesh.headers import MessageHeaders, label_of, read_label
+from appliance.protocol.messages import (
+    EnvelopeMessage,
+    LeaderKeyAnnouncement,
+    MeshMessage,
+    ModelStoredAck,
+    RelayedEnvelope,
+    SignedStatement,
+    encode,
+)
+from tests.unit.mesh.loopback_cluster import Town
+
+KEY_ID = bytes(32)
+ENVELOPE = memoryview(Town.envelope(b"content"))
+STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300)))
+
+
+@pytest.mark.parametrize(
+    ("message", "label"),
+    [
+        (ModelStoredAck(3, 1, "sha256:" + "0" * 64), MessageHeaders("Stored")),
+        (SignedStatement(STATEMENT, b"", b""), MessageHeaders("Signed", term=7)),
+        (EnvelopeMessage(ENVELOPE), MessageHeaders("Sealed", key_id=KEY_ID)),
+        (RelayedEnvelope(ENVELOPE), MessageHeaders("HandedOn", key_id=KEY_ID)),
+    ],
+)
+def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: MessageHeaders) -> None:
+    assert label_of(message) == label
+    assert read_label({"Host": "node0", **label.headers}) == label
+    assert read_label({name.upper(): value for name, value in label.headers.items()}) == label
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"p2pfl-type": ""},
+        {"p2pfl-type": "evil\x1b[31m"},
+        {"p2pfl-type": "x" * 33},
+        {"p2pfl-type": "Signed", "p2pfl-term": "-1"},
+        {"p2pfl-type": "Signed", "p2pfl-term": "9" * 1000},
+        {"p2pfl-type": "Sealed", "p2pfl-key": "no base64"},
+        {"p2pfl-type": "Sealed", "p2pfl-key": "A" * 1000},
+    ],
+)
+def test_other_headers_are_refused_and_not_quoted(headers: dict[str, str]) -> None:
+    with pytest.raises(RemoteError, match="HTTP headers don't say what it is"):
+        read_label(headers)

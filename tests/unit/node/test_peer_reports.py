@@ -1,0 +1,94 @@
+"""What nodes tell of themselves: each word of a peer is checked, and counts for that peer alone."""
+
+import math
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Member
+from appliance.node.monitoring.peer_reports import REPORT_EVERY_S, PeerReports, is_service
+from appliance.operator.views import MembersView
+from appliance.protocol.messages import NodeReport, decode_mesh, encode
+from appliance.site.client import INSTALLED
+
+NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
+PLACES = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c": Member("10.0.0.3")})
+
+
+def condition(**changes: object) -> NodeReport:
+    """Return what a node whose clock is right tells."""
+    made = NodeReport("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
+    return msgspec.structs.replace(made, **changes)
+
+
+def test_what_is_known_of_each_machine() -> None:
+    conditions = PeerReports()
+    conditions.take("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
+    views = conditions.views("a", condition(), PLACES)
+    assert {name: (view.address, view.version) for name, view in views.items()} == {
+        "a": ("10.0.0.1:7000", "0.2.0"),
+        "b": ("[fd00::2]:443", "0.1.9"),
+        "c": ("10.0.0.3:7000", None),
+    }
+    assert (views["b"].certificate_expires_in_days, views["a"].disk) == (30.0, None)
+
+
+def test_a_message_that_waited_makes_no_clock_wrong() -> None:
+    conditions = PeerReports()
+    for delay_s in (0, 300):
+        conditions.take("b", condition(), NOW + timedelta(seconds=delay_s))
+        assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == 0.0
+    conditions.take("b", condition(), NOW + timedelta(seconds=300))
+    assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == -300.0, "twice is no accident"
+
+
+def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
+    conditions, peers = PeerReports(), ("b", "c")
+
+    def told(seconds: float, *came: str, **changes: object) -> tuple[str, ...]:
+        return tuple(conditions.audience(condition(**changes), peers, came, Monotonic(seconds)))
+
+    assert told(0.0) == peers
+    assert told(1.0) == ()
+    assert told(2.0, "c") == ("c",)
+    assert told(3.0, lacks="trainer") == peers
+    assert told(4.0, lacks="trainer") == ()
+    assert told(3.0 + REPORT_EVERY_S, lacks="trainer") == peers
+
+
+def test_who_has_left_is_forgotten() -> None:
+    conditions = PeerReports()
+    conditions.take("gone", condition(), NOW)
+    conditions.audience(condition(), ["b"], [], Monotonic(0.0))
+    assert "gone" not in conditions.views("a", condition(), PLACES)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"at": math.nan},
+        {"certificate_ends": math.inf},
+        {"version": "1\n"},
+        {"version": "1" * 41},
+        {"cluster": "a\x1b[31m"},
+        {"disk_free": -1},
+        {"lacks": "sleep"},
+    ],
+)
+def test_a_peer_can_say_nothing_else(changes: dict[str, object]) -> None:
+    assert decode_mesh(encode(condition())) == condition()
+    with pytest.raises(RemoteError):
+        decode_mesh(encode(condition(**changes)))
+
+
+def test_a_service_is_what_systemd_runs_in_the_packages_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
+    monkeypatch.setenv("INVOCATION_ID", "of the shell's session")
+    assert not is_service(INSTALLED)
+    monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
+    assert is_service(INSTALLED)
+    assert not is_service(Path("/home/me/c/node0/state"))

@@ -1,0 +1,100 @@
+"""Leaders' statements: only a member's own, of this cluster, with a true signature, is believed."""
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from appliance.common.errors import RemoteError
+from appliance.pki.authority import Authority
+from appliance.pki.identity import NodeIdentity
+from appliance.pki.leader_statements import StatementVerifier
+from appliance.pki.trust_store import TrustStore
+from appliance.protocol.messages import ModelProposal, SignedStatement, encode
+from tests.unit.pki.identities import write_identity
+
+AUTHORITY = Authority.create("test")
+STATEMENT = ModelProposal("test", "node0", 3, 7, 5, "sha256:" + "0" * 64)
+
+
+@pytest.fixture(scope="module")
+def node0(tmp_path_factory: pytest.TempPathFactory) -> NodeIdentity:
+    return NodeIdentity.load(write_identity(tmp_path_factory.mktemp("pki"), AUTHORITY, "node0"), "node0")
+
+
+def _signed(identity: NodeIdentity, statement: ModelProposal = STATEMENT) -> SignedStatement:
+    payload = encode(statement)
+    return SignedStatement(payload=payload, certificate=identity.certificate_der, signature=identity.sign(payload))
+
+
+def _verifier(days: int = 0) -> StatementVerifier:
+    now = datetime.now(UTC) + timedelta(days=days)
+    return StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
+
+
+def test_a_members_statement_is_believed(node0: NodeIdentity) -> None:
+    verifier = _verifier()
+    for _ in range(2):
+        assert verifier.verify(_signed(node0)) == ("node0", STATEMENT)
+
+
+def test_what_is_said_in_anothers_name_or_for_another_cluster_is_refused(node0: NodeIdentity) -> None:
+    for change, reason in [({"leader": "node1"}, "in the name of another"), ({"cluster": "x"}, "another cluster")]:
+        with pytest.raises(RemoteError, match=reason):
+            _verifier().verify(_signed(node0, msgspec.structs.replace(STATEMENT, **change)))
+
+
+def test_foreign_and_unknown_signers_are_refused(tmp_path: Path) -> None:
+    for authority, name in [(Authority.create("test"), "node0"), (AUTHORITY, "guest")]:
+        identity = NodeIdentity.load(write_identity(tmp_path, authority, name), name)
+        with pytest.raises(RemoteError, match="not a member's"):
+            _verifier().verify(_signed(identity, msgspec.structs.replace(STATEMENT, leader=name)))
+
+
+@pytest.mark.parametrize("days", [-1, 900], ids=["not yet", "no longer"])
+def test_a_certificate_out_of_its_time_is_refused_also_from_the_cache(node0: NodeIdentity, days: int) -> None:
+    times = [datetime.now(UTC), datetime.now(UTC) + timedelta(days=days)]
+    verifier = StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
+    verifier.verify(_signed(node0))
+    with pytest.raises(RemoteError, match="not valid at this time"):
+        verifier.verify(_signed(node0))
+
+
+def test_a_signature_over_the_bare_payload_is_refused(node0: NodeIdentity) -> None:
+    signed = msgspec.structs.replace(_signed(node0), signature=node0.sign(b""))
+    with pytest.raises(RemoteError, match="signature"):
+        _verifier().verify(signed)
+
+
+@given(field=st.sampled_from(["payload", "signature"]), offset=st.integers(0, 4095), mask=st.integers(1, 255))
+def test_any_changed_byte_is_refused(node0: NodeIdentity, field: str, offset: int, mask: int) -> None:
+    signed = _signed(node0)
+    content = bytearray(getattr(signed, field))
+    content[offset % len(content)] ^= mask
+    with pytest.raises(RemoteError):
+        _verifier().verify(msgspec.structs.replace(signed, **{field: bytes(content)}))
+
+
+# A serial number that a change made negative: the library warns today, and will refuse it in a later release.
+@pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
+@settings(max_examples=1500)
+@given(offset=st.integers(0, 4095), mask=st.integers(1, 255))
+def test_a_changed_certificate_raises_nothing_else(node0: NodeIdentity, offset: int, mask: int) -> None:
+    """One bit is not covered by the authority's signature: the count of unused bits in the signature's own frame."""
+    content = bytearray(node0.certificate_der)
+    content[offset % len(content)] ^= mask
+    try:
+        believed = _verifier().verify(msgspec.structs.replace(_signed(node0), certificate=bytes(content)))
+    except RemoteError:
+        return
+    assert believed == ("node0", STATEMENT)
+
+
+@pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
+@given(content=st.binary(max_size=500))
+def test_rubbish_raises_nothing_else(content: bytes) -> None:
+    with pytest.raises(RemoteError):
+        _verifier().verify(SignedStatement(payload=content, certificate=content, signature=content))

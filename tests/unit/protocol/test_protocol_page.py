@@ -1,0 +1,42 @@
+"""docs/internals/protocol.md names every field of every message."""
+
+import re
+from pathlib import Path
+from typing import get_args
+
+import msgspec
+import pytest
+
+from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.study import FirstModel
+from appliance.protocol.base import wire_tag
+from appliance.protocol.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
+from appliance.protocol.requests import CommittedChange, LegacyEntryPart, Request
+
+PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "protocol.md").read_text(encoding="utf-8")
+MESSAGES = [
+    *(kind for union in (MeshMessage, LeaderStatement, ToLeader, ToParticipant, Request) for kind in get_args(union)),
+    *(CommittedChange, LegacyEntryPart),
+]
+
+
+def _rows(first: str) -> str:
+    """Return the rows of the page's tables whose first cell has this."""
+    return "\n".join(re.findall(rf"^\|[^|]*{re.escape(first)}[^|]*\|.*$", PAGE, re.MULTILINE))
+
+
+@pytest.mark.parametrize("kind", MESSAGES, ids=wire_tag)
+def test_a_message(kind: type[msgspec.Struct]) -> None:
+    common = _rows("Type").partition("Fields, after ")[2] if kind in get_args(LeaderStatement) else ""
+    _has_all(kind, _rows(f"`{wire_tag(kind)}`") + common)
+
+
+def test_what_stands_in_them() -> None:
+    _has_all(FirstModel, _rows("`StartStudy`"))
+    _has_all(Metrics, _rows(" metrics "))
+    _has_all(GlobalModel, re.sub(r"(?s).*\*\*`GlobalModel`\*\*(.*?)\n## .*", r"\1", PAGE))
+
+
+def _has_all(kind: type[msgspec.Struct], text: str) -> None:
+    assert text
+    assert [name for name in kind.__struct_fields__ if not re.search(rf"\b{name}\b", text)] == []

@@ -1,0 +1,324 @@
+"""A few cores on one table: no delay; the test decides who ticks, which links are cut, and who starts again."""
+
+import random
+from collections.abc import Callable, Mapping, Sequence
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.settings import Consensus
+from appliance.raft import membership
+from appliance.raft.core import Raft
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.membership import Membership, alternatives
+from appliance.raft.messages import (
+    NOTHING,
+    AppendEntries,
+    AppendEntriesReply,
+    End,
+    Entry,
+    Index,
+    QuorumCertificate,
+    RaftMessage,
+    RequestVote,
+    RequestVoteReply,
+    SignedVote,
+    Vote,
+)
+from appliance.raft.proposal import Objection
+from appliance.raft.quorum_certificates import content_of
+from appliance.raft.ready import Role, RoleChange
+from appliance.raft.snapshot import PersistedLog, Snapshot
+from tests.simulation.raft.disk import Disk
+from tests.simulation.raft.keys import VirtualKeys
+
+TIMEOUT = Consensus().election_timeout_s
+HEARTBEAT = Consensus().heartbeat_interval_s
+T0 = Monotonic(0.0)
+
+
+def entries(*terms: Term) -> list[Entry]:
+    """Return a log with entries of these terms."""
+    return [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, 1)]
+
+
+def members(size: int, *, guarded: bool = False) -> Membership:
+    """Return the voters a, b, c, ... By default a majority of them is enough, as in the papers."""
+    return membership.of("abcdefg"[:size], guarded=guarded)
+
+
+def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+    """Return one core of a cluster a, b, c, ..."""
+    return Raft(
+        node=name,
+        bootstrap=members(size),
+        settings=Consensus(),
+        hard_state=state or HardState(log[-1].term if log else 0),
+        kept=PersistedLog(log),
+        random=random.Random(name),
+        now=T0,
+        keys=VirtualKeys(name),
+    )
+
+
+def election_due(raft: Raft) -> Monotonic:
+    """Return when a core stands (again); its next deadline may be to ask once more who has not answered."""
+    return raft._roles._timeout.due
+
+
+def asked(raft: Raft) -> RequestVote:
+    """Return what a candidate asks the voters for now."""
+    assert raft._roles.candidacy is not None
+    return raft._roles.candidacy.request
+
+
+def grant(raft: Raft, *voters: NodeName) -> None:
+    """Have voters grant a core what it asks for."""
+    for voter in voters:
+        if raft.role is Role.CANDIDATE:
+            request = asked(raft)
+            signature = VirtualKeys(voter).sign(content_of(request.claim(raft._node)))
+            raft.step(voter, RequestVoteReply(request.term, request.trial, True, signature, request.mark.end), T0)
+
+
+def candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+    """Return core a, which has just won its trial, and stands."""
+    raft = core("a", size, log, state)
+    before = raft.term
+    raft.tick(raft.next_deadline)
+    grant(raft, *"bcdefg"[: raft.voters.quorum - 1])
+    assert (raft.role, raft.term) == (Role.CANDIDATE, before + 1)
+    return raft
+
+
+def leading(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
+    """Return core a, which has just won; what it said so far is gone, so no follower has its first entries."""
+    raft = candidate(size, log, state)
+    grant(raft, *"bcdefg"[: raft.voters.quorum - 1])
+    assert raft.role is Role.LEADER
+    raft.ready()
+    return raft
+
+
+def in_state(state: str) -> Raft:
+    """Return core a of three as a follower, pre-candidate, candidate or leader; what it said so far is gone."""
+    if state == "leader":
+        return leading(3)
+    raft = candidate(3) if state == "candidate" else core("a", 3)
+    if state == "pre-candidate":
+        raft.tick(raft.next_deadline)
+    raft.ready()
+    return raft
+
+
+def signed(claim: Vote, *names: NodeName) -> QuorumCertificate:
+    """Return a claim with the signatures of some nodes."""
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in names})
+
+
+def request(
+    raft: Raft,
+    sender: NodeName,
+    term: Term,
+    *,
+    trial: bool = False,
+    end: End = NOTHING,
+    proven: QuorumCertificate | None = None,
+) -> RequestVote:
+    """Return what a candidate asks a core: all let it stand in this term; in a trial, in the one before.
+
+    ``end`` is that of its log; ``proven`` shows its latest proven mark.
+    """
+    key, mark = raft.voters.key, BEGINNING if proven is None else proven.claim.mark
+    risen = signed(Vote("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
+    return RequestVote(term, trial, end[1], end[0], key, mark, proven, risen)
+
+
+def follow(raft: Raft, leader: NodeName, term: Term, now: Monotonic = T0) -> None:
+    """Show a core that all its voters have elected a leader."""
+    raft.step(leader, signed(Vote("vote", raft.voters.key, BEGINNING, term, leader), *raft.voters.voters), now)
+    assert (raft.leader, raft.term) == (leader, term)
+
+
+def appended(raft: Raft, *new: Entry, after: Index = 0) -> AppendEntries:
+    """Return what the leader that a core follows sends it, after an entry that both have."""
+    mark = raft.log.mark_at(after)
+    assert mark is not None
+    return AppendEntries(raft.term, mark, raft.voters.key, new, after + len(new))
+
+
+def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
+    """Have followers acknowledge a leader's log, all of it or up to an index, and sign for it."""
+    held = raft.log.last_index if upto is None else upto
+    for name in followers:
+        raft.step(name, AppendEntriesReply(raft.term, True, held, 0), T0)
+    while raft._leadership is not None and raft.log.commit < (mark := raft._leadership._collector.mark).index <= held:
+        before = raft.log.commit
+        for claim in (Vote("held", raft.voters.key, mark), Vote("sure", raft.voters.key, mark)):
+            for name in followers:
+                raft.step(name, SignedVote(claim, VirtualKeys(name).sign(content_of(claim))), T0)
+        if raft.log.commit == before:
+            return
+
+
+def led(size: int) -> "Bench":
+    """Return a cluster that a leads, settled, as all know."""
+    bench = Bench(size)
+    bench.stand("a")
+    bench.pass_time(2 * HEARTBEAT)
+    assert bench.nodes["a"].settled
+    return bench
+
+
+class Bench:
+    """A cluster named a, b, c, ... whose messages arrive at once, in order.
+
+    Args:
+        logs: what nodes hold already, in the term of its last entry.
+        states: their term and vote, where they are others.
+        guarded: the cluster bears members that lie.
+
+    Attributes:
+        down: hear nothing, and are heard by nobody.
+        cuts: links that carry nothing, in either direction.
+        lost: says which messages are lost besides.
+        refused: why messages were refused; None, as at first, if none may be.
+    """
+
+    def __init__(
+        self,
+        size: int,
+        logs: Mapping[NodeName, Sequence[Entry]] | None = None,
+        states: Mapping[NodeName, HardState] | None = None,
+        *,
+        guarded: bool = False,
+    ) -> None:
+        self.now = T0
+        self.nodes: dict[NodeName, Raft] = {}
+        self.disks: dict[NodeName, Disk] = {}
+        self.down: set[NodeName] = set()
+        self.cuts: set[frozenset[NodeName]] = set()
+        self.lost: Callable[[NodeName, NodeName, RaftMessage], bool] = lambda _sender, _to, _message: False
+        self.refused: list[str] | None = None
+        self.restored: list[tuple[NodeName, Snapshot]] = []
+        self.sent: list[tuple[NodeName, NodeName, RaftMessage]] = []
+        self.applied: dict[NodeName, list[Entry]] = {}
+        self.changes: dict[NodeName, list[RoleChange]] = {}
+        for name in "abcdefg"[:size]:
+            disk = self.disks[name] = Disk(members(size, guarded=guarded))
+            disk.entries = list((logs or {}).get(name, ()))
+            disk.state = (states or {}).get(name) or HardState(disk.end[0])
+            self.start(name)
+
+    def start(self, name: NodeName) -> Raft:
+        """Start a node from its disk; one that runs ends as if it were killed."""
+        disk = self.disks[name]
+        seed = name if name not in self.nodes else f"{name} again at {self.now}"  # each start has a name of its own
+        raft = self.nodes[name] = Raft(
+            node=name,
+            bootstrap=disk.bootstrap,
+            settings=Consensus(),
+            hard_state=disk.state,
+            kept=disk.kept,
+            random=random.Random(seed),
+            now=self.now,
+            keys=VirtualKeys(name),
+            others=alternatives(disk.bootstrap, name, name),
+        )
+        self.applied[name], self.changes[name] = [], []
+        return raft
+
+    def join(self, name: NodeName) -> None:
+        """Start a node that belongs to no cluster yet; its operator has told it who the members are."""
+        self.disks[name] = Disk(membership.of(self.nodes.keys() - {name}, guarded=False))
+        self.start(name)
+
+    def sign_life(self) -> None:
+        """Let every node tell the others that it lives."""
+        for name, raft in self.nodes.items():
+            for other in self.nodes.keys() - {name}:
+                if self._arrives(name, other):
+                    self.nodes[other].step(name, raft.sign_of_life(), self.now)
+        self.settle()
+
+    def replace_disk(self, name: NodeName, disk: Disk) -> None:
+        """Start a node with another disk: an empty one, or an old copy of its own."""
+        self.disks[name] = disk
+        self.start(name)
+
+    def cut(self, name: NodeName, *others: NodeName) -> None:
+        """Cut a node's links to others."""
+        self.cuts |= {frozenset({name, other}) for other in others}
+
+    def leaders(self) -> set[NodeName]:
+        """Return all that hold themselves to lead."""
+        return {name for name, raft in self.nodes.items() if raft.role is Role.LEADER}
+
+    def settle(self) -> None:
+        """Deliver until nobody has more to say."""
+        busy = True
+        while busy:
+            busy = False
+            for name, raft in self.nodes.items():
+                ready = raft.ready()
+                for step in self.disks[name].steps(ready):
+                    step()
+                if ready.restored is not None:
+                    self.restored.append((name, ready.restored))
+                for source in ready.fetch:
+                    if self._arrives(name, source) and (snapshot := self.nodes[source].log.snapshot) is not None:
+                        raft.install(source, snapshot, self.now)
+                        busy = True
+                self.applied[name] += ready.committed
+                self.changes[name] += ready.role_changes
+                for to, message in ready.messages:
+                    busy = True
+                    self.sent.append((name, to, message))
+                    if self._arrives(name, to) and not self.lost(name, to, message):
+                        self._deliver(name, to, message)
+
+    def _deliver(self, sender: NodeName, to: NodeName, message: RaftMessage) -> None:
+        try:
+            self.nodes[to].step(sender, message, self.now)
+        except RemoteError as error:
+            if self.refused is None:
+                raise
+            self.refused.append(error.reason)
+
+    def _arrives(self, sender: NodeName, to: NodeName) -> bool:
+        return not {sender, to} & self.down and frozenset({sender, to}) not in self.cuts
+
+    def stand(self, name: NodeName) -> None:
+        """Let a node's election timeout pass; the others' clocks stand at the same time, but they are not asked."""
+        self.now = Monotonic(max(self.now, election_due(self.nodes[name])))
+        self.nodes[name].tick(self.now)
+        self.settle()
+
+    def propose(self, name: NodeName, *data: bytes) -> None:
+        """Have a leader take proposals, one after another."""
+        for each in data:
+            assert self.nodes[name].propose(each, self.now) is not None
+            self.settle()
+
+    def data(self, name: NodeName) -> list[bytes]:
+        """Return what a node has applied since its start, but for what consensus itself wrote."""
+        return [entry.data for entry in self.applied[name] if entry.kind == "data"]
+
+    def pass_time(self, seconds: float) -> None:
+        """Let time pass for all that are up."""
+        self.settle()
+        end = self.now + seconds
+        while True:
+            up = [(raft.next_deadline, name) for name, raft in self.nodes.items() if name not in self.down]
+            due, name = min(up)
+            if due > end:
+                break
+            self.now = Monotonic(max(self.now, due))
+            self.nodes[name].tick(self.now)
+            self.settle()
+        self.now = Monotonic(end)
+
+
+def waiting_for(is_unverified):
+    """Return a validator that can't verify some entries, and signs all others."""
+    return lambda proposal: next((Objection(e.index, "", False) for e in proposal.entries if is_unverified(e)), None)

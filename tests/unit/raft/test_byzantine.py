@@ -1,0 +1,218 @@
+"""What one liar among five can't do, message by message. The liar is e; it signs whatever helps it."""
+
+import random
+from collections.abc import Iterable
+
+import pytest
+
+from appliance.common.errors import RemoteError
+from appliance.common.ids import LAST_TERM, Monotonic, NodeName
+from appliance.common.settings import Consensus
+from appliance.raft import membership
+from appliance.raft.certified_state import CertifiedState
+from appliance.raft.core import Raft
+from appliance.raft.hard_state import HardState
+from appliance.raft.hash_chain import BEGINNING, following
+from appliance.raft.membership import encode_membership
+from appliance.raft.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Entry,
+    QuorumCertificate,
+    RaftMessage,
+    RequestVote,
+    RequestVoteReply,
+    SignedVote,
+    Vote,
+)
+from appliance.raft.quorum_certificates import content_of
+from appliance.raft.ready import Role
+from appliance.raft.snapshot import PersistedLog
+from tests.simulation.raft.byzantine import UNREADABLE, accepts
+from tests.simulation.raft.disk import Disk
+from tests.simulation.raft.invariants import Witness
+from tests.simulation.raft.keys import VirtualKeys
+from tests.simulation.raft.world import World
+from tests.unit.raft.harness import waiting_for
+
+LIAR = VirtualKeys("e")
+KEY = membership.of("abcde").key
+FIRST = Entry(1, 1, "leads", b"e")
+AT_FIRST = following(BEGINNING, FIRST)
+
+
+class Cluster:
+    """Four honest nodes in one process. Messages arrive at once, except those from or to a node that is cut off."""
+
+    def __init__(self) -> None:
+        self.now = Monotonic(0.0)
+        self.cut: set[NodeName] = set()
+        self.to_liar: list[tuple[NodeName, RaftMessage]] = []
+        self.committed: dict[NodeName, list[Entry]] = {name: [] for name in "abcd"}
+        self.nodes = {name: self._start(name) for name in "abcd"}
+
+    def _start(self, name: NodeName) -> Raft:
+        disk = Disk(membership.of("abcde"))
+        return Raft(
+            node=name,
+            bootstrap=disk.bootstrap,
+            settings=Consensus(),
+            hard_state=disk.state,
+            kept=PersistedLog(),
+            random=random.Random(name),
+            now=self.now,
+            keys=VirtualKeys(name),
+            accepts=accepts,
+        )
+
+    def say(self, message: RaftMessage, to: Iterable[NodeName] = "abcd") -> None:
+        """The liar says something."""
+        for name in to:
+            self.nodes[name].step("e", message, self.now)
+        self.settle()
+
+    def settle(self) -> None:
+        busy = True
+        while busy:
+            busy = False
+            for name, raft in self.nodes.items():
+                ready = raft.ready()
+                self.committed[name] += ready.committed
+                for to, message in ready.messages:
+                    busy = True
+                    if to == "e":
+                        self.to_liar.append((name, message))
+                        self._help(name, message)
+                    elif not {name, to} & self.cut:
+                        self.nodes[to].step(name, message, self.now)
+
+    def _help(self, name: NodeName, message: RaftMessage) -> None:
+        """The liar signs all that honest candidates and leaders ask for."""
+        if isinstance(message, RequestVote):
+            signature = LIAR.sign(content_of(message.claim(name)))
+            self.nodes[name].step("e", RequestVoteReply(message.term, message.trial, True, signature), self.now)
+        if isinstance(message, AppendEntries):
+            index = message.previous.index + len(message.entries)
+            self.nodes[name].step("e", AppendEntriesReply(message.term, True, index, 0), self.now)
+            mark = self.nodes[name].log.mark_at(message.wanted)
+            for claim in () if mark is None else (Vote("held", KEY, mark), Vote("sure", KEY, mark)):
+                self.nodes[name].step("e", SignedVote(claim, LIAR.sign(content_of(claim))), self.now)
+
+    def pass_time(self, seconds: float, who: Iterable[NodeName] = "abcd") -> None:
+        for _ in range(int(seconds / 0.05)):
+            self.now = Monotonic(self.now + 0.05)
+            for name in who:
+                if self.now >= self.nodes[name].next_deadline:
+                    self.nodes[name].tick(self.now)
+            self.settle()
+
+    def signed(self, claim: Vote) -> QuorumCertificate:
+        """Return what the liar can show of a claim: its own signature, and what it was sent."""
+        found = {"e": LIAR.sign(content_of(claim))}
+        for name, message in self.to_liar:
+            signature = message.signature if isinstance(message, SignedVote | RequestVoteReply) else b""
+            if signature and VirtualKeys(name).has_signed(name, content_of(claim), signature):
+                found[name] = signature
+        return QuorumCertificate(claim, found)
+
+    def elect_liar(self) -> None:
+        """The liar is elected as anybody may be."""
+        self.say(RequestVote(1, True, 0, 0, KEY, BEGINNING, None, None))
+        trial = self.signed(Vote("trial", KEY, BEGINNING, 1, "e"))
+        self.say(RequestVote(1, False, 0, 0, KEY, BEGINNING, None, trial))
+        self.say(self.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
+
+
+def test_nobody_follows_a_leader_without_votes() -> None:
+    cluster = Cluster()
+    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST,), 1))
+    cluster.say(cluster.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
+    assert all(raft.leader is None and raft.log.last_index == 0 for raft in cluster.nodes.values())
+
+
+def test_no_claim_moves_a_term() -> None:
+    cluster = Cluster()
+    cluster.say(RequestVote(LAST_TERM, False, 9, 9, KEY, BEGINNING, None, None))
+    cluster.say(RequestVoteReply(LAST_TERM, False, False))
+    cluster.say(AppendEntries(LAST_TERM, BEGINNING, KEY))
+    assert {raft.term for raft in cluster.nodes.values()} == {0}
+
+
+def test_a_leader_that_proposes_what_nobody_can_read_is_left() -> None:
+    cluster = Cluster()
+    cluster.elect_liar()
+    assert {raft.leader for raft in cluster.nodes.values()} == {"e"}
+    for name in "abcd":
+        with pytest.raises(RemoteError, match="no correct leader"):
+            cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, Entry(2, 1, "data", UNREADABLE)), 2), name)
+    cluster.pass_time(3)
+    assert sum(raft.role is Role.LEADER for raft in cluster.nodes.values()) == 1
+    assert all(raft.log.commit >= 2 for raft in cluster.nodes.values())
+
+
+@pytest.mark.parametrize("lacking", ["abcd", "d"])
+def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
+    """Such as a model that nobody has, or only some: the quorum needs all four honest nodes."""
+    cluster = Cluster()
+    for name in lacking:
+        cluster.nodes[name]._validate = waiting_for(lambda entry: entry.data == b"a model")
+    cluster.elect_liar()
+    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
+    assert {raft.log.last_index for raft in cluster.nodes.values()} == {2}
+    cluster.pass_time(3)
+    leader = next(raft for raft in cluster.nodes.values() if raft.role is Role.LEADER)
+    assert leader.settled
+    assert all(raft.log.commit == leader.log.last_index for raft in cluster.nodes.values())
+    assert all(entry.kind != "data" for entry in cluster.committed["a"])
+
+
+@pytest.mark.parametrize("phases", [1, 2])
+def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Why a commit takes two phases: with one, this liar forks the log, though four of five have signed each entry."""
+    if phases == 1:
+        keep = CertifiedState.keep
+
+        def commits(self: CertifiedState, valid: QuorumCertificate) -> None:
+            keep(self, valid)
+            self.commit(valid)
+
+        monkeypatch.setattr(CertifiedState, "keep", commits)
+    cluster = Cluster()
+    cluster.elect_liar()
+    one, other = Entry(2, 1, "data", b"one"), Entry(2, 1, "data", b"other")
+    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, one), 2), "abc")
+    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, other), 2), "d")
+    cluster.say(cluster.signed(Vote("held", KEY, following(AT_FIRST, one))), "a")
+    assert cluster.committed["a"] == ([FIRST, one] if phases == 1 else [])
+    cluster.cut = {"a"}
+    cluster.pass_time(3, "d")  # d is the first to miss the leader
+    assert cluster.nodes["d"].role is Role.LEADER
+    assert cluster.committed["b"][0] == Entry(1, 2, "leads", b"d")
+    cluster.cut = set()
+    if phases == 1:
+        with pytest.raises(RemoteError, match="in the place of others"):
+            cluster.pass_time(1)
+        return
+    cluster.pass_time(3)
+    assert cluster.committed["a"] == cluster.committed["b"]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_what_an_earlier_version_has_committed_stays(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is proven after an upgrade, so the first election compares logs. Nodes are in terms of their own."""
+    monkeypatch.setattr(Witness, "_require_safe", lambda *_: None)  # it looks at proofs
+    world, chance = World(seed, 5), random.Random(seed)
+    members = membership.of(world.names, guarded=False)
+    entries = [Entry(1, 1, "no-op", b"node0"), Entry(2, 1, "members", encode_membership(members))]
+    entries += [Entry(index, 1 + index // 4, "data", b"%d" % index) for index in range(3, 9)]
+    for place, name in enumerate(world.names):
+        world.crash(name)
+        disk = world.disks[name] = Disk(membership.of(world.names))
+        disk.entries = entries[: 8 if (place + seed) % 5 < 3 else chance.randint(0, 7)]
+        disk.state = HardState(3 + chance.randint(0, 4), None, None, min(4, len(disk.entries)))
+    for name in world.names:
+        world.start(name)
+    assert world.run_till(lambda: (leader := world.leader()) is not None and world.raft(leader).settled, 20)
+    world.run_until(world.now + 1)
+    assert all(list(world.raft(name).log.entries(1, 8)) == entries for name in world.names)
+    assert not any(world.raft(name).voters.guarded for name in world.names)

@@ -1,0 +1,149 @@
+"""Transfers and members, after the list of etcd's ``raft_test.go`` (and ``testdata``).
+
+Elsewhere: ``TestLeaderTransferToUpToDateNode``, ``...WithCheckQuorum``, ``...ToSelf``, ``...ToNonExistingNode``,
+``...Timeout``, ``...IgnoreProposal``, ``...SecondTransferToAnotherNode`` (refused here; all in ``test_handover``);
+``TestStepConfig``, ``TestStepIgnoreConfig``, ``TestAddNode``, ``TestAddLearner``, ``TestRemoveNode``,
+``confchange_v1_*.txt`` (``test_membership``).
+
+No meaning here:
+
+- ``TestLeaderTransferToUpToDateNodeFromFollower``: who asks goes to the leader.
+- ``TestLeaderTransferBack``: a transfer that began ends by itself, after an election timeout at most.
+- ``TestLeaderTransferDemoteNode``, ``TestLeaderTransferRemoveNode``: no member changes while a transfer is under way.
+- ``TestReadOnly*``, ``TestRaftFreesReadOnlyMem``: consensus answers no reads.
+- ``TestConfChange*CheckBeforeCampaign``: a membership counts once it is committed, applied or not.
+- ``confchange_v2_*.txt``, ``confchange_disable_validation.txt``: no joint consensus.
+"""
+
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.raft import membership
+from appliance.raft.election import SPENT
+from appliance.raft.membership import Membership, encode_membership
+from appliance.raft.messages import Entry, TimeoutNow
+from appliance.raft.ready import Role
+from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, accept, core, follow, grant, leading, led, members
+
+# --- transfers --------------------------------------------------------------------------------------------------------
+
+
+def test_leader_transfer_to_slow_follower() -> None:
+    """etcd ``TestLeaderTransferToSlowFollower``: it is brought up to date first."""
+    bench = led(3)
+    bench.down = {"c"}
+    bench.propose("a", b"x")
+    bench.pass_time(2 * HEARTBEAT)
+    bench.down = set()
+    assert bench.nodes["a"].transfer(bench.now, "c")
+    bench.settle()
+    assert bench.leaders() == {"a"}
+    bench.pass_time(3 * HEARTBEAT)
+    assert (bench.leaders(), bench.data("c")) == ({"c"}, [b"x"])
+
+
+def test_leader_transfer_after_snapshot() -> None:
+    """etcd ``TestLeaderTransferAfterSnapshot``: even if that takes a snapshot."""
+    bench = led(3)
+    bench.down = {"c"}
+    bench.propose("a", *[b"%d" % number for number in range(20)])
+    bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"twenty", keep=0)
+    bench.pass_time(3 * HEARTBEAT)
+    bench.down = set()
+    assert bench.nodes["a"].transfer(bench.now, "c")
+    bench.pass_time(3 * HEARTBEAT)
+    assert [name for name, _ in bench.restored] == ["c"]
+    assert (bench.leaders(), bench.nodes["c"].settled) == ({"c"}, True)
+
+
+def test_leader_transfer_receive_higher_term_vote() -> None:
+    """etcd ``TestLeaderTransferReceiveHigherTermVote``: a transfer ends with the term."""
+    bench = led(3)
+    bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
+    bench.nodes["a"].transfer(bench.now, "b")
+    bench.settle()
+    bench.stand("c")
+    assert (bench.nodes["a"].role, bench.leaders()) == (Role.FOLLOWER, {"c"})
+    bench.pass_time(SPENT * TIMEOUT)
+    bench.lost = lambda _sender, _to, _message: False
+    bench.nodes["c"].transfer(bench.now, "a")
+    bench.settle()
+    assert bench.nodes["a"].propose(b"x", bench.now) is not None, "and is not there in the next"
+
+
+def test_leader_transfer_second_transfer_to_same_node() -> None:
+    """etcd ``TestLeaderTransferSecondTransferToSameNode``: asking again does not make it last longer."""
+    bench = led(3)
+    bench.down = {"c"}
+    a, start = bench.nodes["a"], bench.now
+    a.transfer(start, "c")
+    bench.pass_time(TIMEOUT / 2)
+    assert not a.transfer(bench.now, "c")
+    bench.pass_time(TIMEOUT / 2 + 0.01)
+    assert a.propose(b"x", bench.now) is not None
+
+
+def test_transfer_non_member() -> None:
+    """etcd ``TestTransferNonMember``: one that was removed does not stand, whoever votes for it."""
+    raft = core("a", 0, [Entry(1, 1, "members", encode_membership(membership.of("bcd")))])
+    follow(raft, "b", 2)
+    raft.step("b", TimeoutNow(2, "a"), T0)
+    grant(raft, "b", "c")
+    assert (raft.role, raft.term) == (Role.FOLLOWER, 2)
+
+
+# --- members ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pending", [False, True])
+def test_new_leader_pending_config(pending: bool) -> None:
+    """etcd ``TestNewLeaderPendingConfig``: a change that a former leader left open is the one that is under way."""
+    log = [Entry(1, 1, "members", encode_membership(members(3))), Entry(2, 1, "data", b"")]
+    if pending:
+        log[1] = Entry(2, 1, "members", encode_membership(Membership(members(3).voters, {"d": ""})))
+    raft = leading(3, log)
+    with pytest.raises(OperatorError, match="only just began"):
+        raft.remove("b", T0)
+    accept(raft, "b")
+    raft.remove("c", T0)
+    assert set(raft.log.membership.names) == set("abd" if pending else "ab")
+
+
+def test_add_node_check_quorum() -> None:
+    """etcd ``TestAddNodeCheckQuorum``: a new voter costs no majority at once; a dead one does."""
+    bench = led(1)
+    bench.pass_time(10 * TIMEOUT)
+    bench.join("b")
+    bench.nodes["a"].add("b", "b", bench.now)
+    bench.pass_time(TIMEOUT / 2)
+    assert set(bench.nodes["a"].log.membership.voters) == {"a", "b"}
+    assert bench.nodes["a"].role is Role.LEADER
+    bench.down = {"b"}
+    bench.pass_time(TIMEOUT + HEARTBEAT)
+    assert bench.nodes["a"].role is not Role.LEADER
+
+
+def test_remove_learner() -> None:
+    """etcd ``TestRemoveLearner``; the last voter stays, learners or not."""
+    bench = led(1)
+    bench.down = {"b"}
+    bench.nodes["a"].add("b", "b", bench.now)
+    bench.settle()
+    with pytest.raises(OperatorError, match="the last node that votes"):
+        bench.nodes["a"].remove("a", bench.now)
+    bench.nodes["a"].remove("b", bench.now)
+    assert bench.nodes["a"].log.membership == members(1)
+
+
+def test_commit_after_remove_node() -> None:
+    """etcd ``TestCommitAfterRemoveNode``: who is removed counts until that is committed, and no longer."""
+    raft = leading(3)
+    accept(raft, "b", "c")
+    raft.ready()
+    raft.remove("c", T0)
+    raft.propose(b"hello", T0)
+    assert raft.log.commit == 2
+    accept(raft, "c")
+    assert raft.log.commit == 2, "those who stay must have it too"
+    accept(raft, "b")
+    assert [entry.data for entry in raft.ready().committed][-1] == b"hello"

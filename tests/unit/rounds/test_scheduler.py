@@ -1,0 +1,151 @@
+"""Which study the leader trains, and what a site approves by its policy."""
+
+from appliance.common.ids import Monotonic, StudyName
+from appliance.common.settings import Aggregation, Rounds
+from appliance.protocol.requests import CommittedChange, SetApproval
+from appliance.rounds.actions import SubmitRequest
+from appliance.rounds.plan import RoundPlan
+from appliance.rounds.scheduler import AHEAD_S, PUT_OFF_S, AutoApprover, ModelPrefetcher, StudyScheduler
+from appliance.rounds.studies import Studies
+from appliance.rounds.timing import TransferTimeEstimate
+from tests.unit.rounds.entries import Log
+
+NOW = Monotonic(100.0)
+MEMBERS = ("node0", "node1", "node2")
+
+
+class Leader:
+    """Goes on with what it was told to work on last."""
+
+    def __init__(self, log: Log) -> None:
+        self.turns = StudyScheduler(MEMBERS)
+        self._log = log
+        self._present: RoundPlan | None = None
+
+    def works_on(self, after_s: float = 0.0) -> StudyName | None:
+        self._present = self.turns.agenda(self._log.studies, self._present, Monotonic(NOW + after_s))
+        return None if self._present is None else self._present.study.name
+
+
+def test_a_study_waits_until_enough_sites_have_approved_it() -> None:
+    log = Log()
+    leader = Leader(log)
+    assert leader.works_on() is None
+    log.start("a")
+    assert leader.works_on() is None
+    log.ask("node9", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
+    assert leader.works_on() is None, "node9 is no member"
+    log.ask("node2", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
+    assert leader.works_on() == "a"
+    log.ask("node0", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
+    assert leader.works_on() is None
+
+
+def test_how_many_sites_are_enough() -> None:
+    log, turns = Log(), StudyScheduler(MEMBERS)
+    log.start("a")
+    log.start("b", rounds=Rounds(quorum=3))
+    log.start("c", aggregation=Aggregation("median"))
+    assert [turns.needed(state) for state in log.studies.by_name.values()] == [2, 3, 3]
+
+
+def test_studies_train_in_the_order_in_which_they_were_started() -> None:
+    log = Log()
+    leader = Leader(log)
+    log.start("late")
+    for name in ("a", "b"):
+        log.start(name, "node1", rounds=Rounds(last=1))
+    assert leader.works_on() == "a", "one that nobody has approved holds up no other"
+    log.train("a", None)
+    log.ask("node1", SetApproval("late", log.studies.by_name["late"].digest, approves=True))
+    assert leader.works_on() == "a", "the present study goes on"
+    assert Leader(log).works_on() == "a", "so it does with another leader"
+    log.train("a", None, None)
+    assert leader.works_on() == "late"
+    log.steer("late", "pause")
+    assert leader.works_on() == "b"
+    log.steer("late", "resume")
+    assert leader.works_on() == "b"
+
+
+def test_a_study_that_can_not_go_on_lets_the_next_one_finish() -> None:
+    log = Log()
+    leader = Leader(log)
+    for name in ("a", "b"):
+        log.start(name, "node1")
+    assert leader.works_on() == "a"
+    leader.turns.put_off("a", NOW)
+    assert leader.works_on() == "b"
+    assert leader.works_on(2 * PUT_OFF_S) == "b", "a long training of b is not given up for another try of a"
+    log.steer("b", "pause")
+    assert leader.works_on(2 * PUT_OFF_S) == "a"
+
+
+def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> None:
+    log = Log()
+    leader = Leader(log)
+    for name in ("a", "b"):
+        log.start(name, "node1")
+    tried = ""
+    for second in range(0, 150, 15):
+        tried += leader.works_on(second) or "none"
+        leader.turns.put_off(tried[-1], Monotonic(NOW + second))
+    assert tried == "abbbaaabbb"
+
+
+# --- the policy of a site ---------------------------------------------------------------------------------------------
+
+
+def _commit(studies: Studies, ask: SubmitRequest) -> None:
+    studies.apply(CommittedChange(ask.id, "node1", 0.0, ask.change))
+
+
+def test_a_site_that_accepts_all_approves_one_study_after_the_other() -> None:
+    log, accepting = Log(), AutoApprover("node1")
+    assert accepting.ask(log.studies, NOW) == []
+    log.start("a")
+    log.start("b")
+    for name in ("a", "b"):
+        [ask] = accepting.ask(log.studies, NOW)
+        assert ask.change == SetApproval(name, log.studies.by_name[name].digest, approves=True)
+        _commit(log.studies, ask)
+    assert accepting.ask(log.studies, NOW) == []
+
+
+def test_it_asks_again_for_the_same_until_that_is_committed() -> None:
+    log, accepting = Log(), AutoApprover("node1")
+    log.start("a")
+    asked = [ask for second in range(10) for ask in accepting.ask(log.studies, Monotonic(NOW + second))]
+    assert len(asked) == 4, "at growing intervals"
+    assert len({ask.id for ask in asked}) == 1, "so it is done once"
+
+
+def test_what_its_operator_decided_stays() -> None:
+    log, accepting = Log(), AutoApprover("node1")
+    log.start("a")
+    log.ask("node1", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
+    assert accepting.ask(log.studies, NOW) == []
+
+
+def test_first_models_are_got_before_their_turn() -> None:
+    log, ahead, turns = Log(), ModelPrefetcher(TransferTimeEstimate()), StudyScheduler(MEMBERS)
+    for name in ("now", "next", "later"):
+        log.start(name, "node1")
+    log.start("unwanted")
+    present = turns.agenda(log.studies, None, NOW)
+    assert present is not None
+    firsts = {name: found.first.digest for name, found in log.studies.by_name.items()}
+
+    def asks(*stored: StudyName) -> StudyName | None:
+        found = ahead.next(turns.able(log.studies), {firsts[name] for name in stored}, present)
+        return None if found is None else found.study.name
+
+    assert [asks(), asks()] == ["next", "later"], "a model that nobody sends doesn't hold up the others"
+    assert asks("next") == "later"
+    assert asks("next", "later") is None, "the present model comes anyway, and few sites want the last one"
+
+
+def test_a_node_asks_ahead_once_in_a_round_and_again_in_a_long_one() -> None:
+    ahead = ModelPrefetcher(TransferTimeEstimate())
+    times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + AHEAD_S)]
+    assert [ahead.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

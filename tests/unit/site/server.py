@@ -1,0 +1,84 @@
+"""A node's side of the site API, on a real socket and an event loop of its own."""
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import msgspec
+
+from appliance.common.clock import Clock, system_clock
+from appliance.rounds.participant_state import TrainerStatus
+from appliance.site.client import SOCKET, Ending
+from appliance.site.server import site_api
+from appliance.site.work import Assignment, IdlePolicy, WorkOrder, WorkResult
+from appliance.site.work_queue import WorkQueue
+from appliance.storage.evaluations import EvaluationStore
+from appliance.storage.models import ModelStore, UpdateStore
+
+MOST_BYTES = 4_000_000
+
+
+class Node:
+    """What a trainer sees of a node. The test is the node's participant."""
+
+    def __init__(self, state: Path, clock: Clock = system_clock) -> None:
+        self.socket = state / SOCKET
+        self.models = ModelStore(state / "models")
+        self.updates = UpdateStore(state / "update")
+        self.judgements = EvaluationStore(state / "judgements")
+        self._state = state
+        self._clock = clock
+        self._loop = asyncio.new_event_loop()
+        self._stop = asyncio.Event()
+        self._up: Future[WorkQueue] = Future()
+        self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._serve(),))
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        self.desk = self._up.result(10)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._loop.call_soon_threadsafe(self._stop.set)
+        self._thread.join(10)
+        assert not self._thread.is_alive()
+        self._loop.close()
+
+    async def _serve(self) -> None:
+        site = site_api(
+            self.models, self.updates, self.judgements, state=self._state, most_bytes=MOST_BYTES, clock=self._clock
+        )
+        async with site as desk:
+            self._up.set_result(desk)
+            await self._stop.wait()
+
+    def assign(self, order: WorkOrder) -> Assignment:
+        """Lay down work."""
+        assignment = Assignment(order)
+        self._loop.call_soon_threadsafe(self.desk._lay, assignment)
+        return assignment
+
+    def finished(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
+        """Wait for what is handed in, as a node's thread does, but not for ever."""
+        return assignment._result.result(within_s)
+
+    def end(self, assignment: Assignment, how: Ending) -> None:
+        """End work early."""
+        self._loop.call_soon_threadsafe(assignment.end, how)
+
+    def spare(self, **changes: object) -> None:
+        """Say what the trainer may do for itself."""
+        self.desk.spare = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
+
+    def standing(self) -> TrainerStatus:
+        """Return how it stands with the trainer."""
+
+        async def ask() -> TrainerStatus:
+            return self.desk.standing()
+
+        return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(10)

@@ -1,0 +1,83 @@
+"""How good models are at this site: kept for each study, over restarts."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.common.errors import StateError
+from appliance.common.model_metadata import Gain, Metrics
+from appliance.storage.evaluations import MOST_STUDIES, EvaluationStore, LocalEvaluation
+
+
+def judgement(digit: int) -> LocalEvaluation:
+    return LocalEvaluation(f"sha256:{digit:064x}", Metrics(0.9, 0.3, 100 + digit, auroc=0.95, own={"cost": 2.5}))
+
+
+def _add(judgements: EvaluationStore, study: str, digit: int) -> None:
+    judgements.add(study, judgement(digit).model, judgement(digit).metrics)
+
+
+def _newest(judgements: EvaluationStore, study: str) -> LocalEvaluation | None:
+    found = judgements.get(study)
+    return found and msgspec.structs.replace(found, answers={})
+
+
+def test_the_newest_of_each_study_outlives_the_node(tmp_path: Path) -> None:
+    judgements = EvaluationStore(tmp_path / "judgements")
+    for study, digit in (("loans", 1), ("fraud", 2), ("loans", 3)):
+        _add(judgements, study, digit)
+    judgements.keep()
+    for each in (judgements, EvaluationStore(tmp_path / "judgements")):
+        assert tuple(_newest(each, name) for name in ("loans", "fraud", "cards")) == (judgement(3), judgement(2), None)
+
+
+def test_there_are_only_so_many(tmp_path: Path) -> None:
+    judgements = EvaluationStore(tmp_path / "judgements")
+    for number in range(MOST_STUDIES + 1):
+        _add(judgements, f"study-{number}", number)
+        _add(judgements, "loans", number)
+    assert judgements.get("study-1") is None
+    assert _newest(judgements, "study-2") == judgement(2)
+    assert _newest(judgements, "loans") == judgement(MOST_STUDIES)
+
+
+def test_a_damaged_file_is_begun_anew(tmp_path: Path) -> None:
+    judgements = EvaluationStore(tmp_path / "judgements")
+    _add(judgements, "loans", 1)
+    judgements.keep()
+    (tmp_path / "judgements").write_bytes(b"p2pfl-node judgements 1\n" + bytes(40))
+    assert EvaluationStore(tmp_path / "judgements").get("loans") is None
+
+
+def test_it_counts_though_it_can_not_be_kept(tmp_path: Path) -> None:
+    judgements = EvaluationStore(tmp_path / "gone" / "judgements")
+    _add(judgements, "loans", 1)
+    with pytest.raises(StateError):
+        judgements.keep()
+    assert _newest(judgements, "loans") == judgement(1)
+
+
+def gain(digit: int, own: float) -> Gain:
+    together = judgement(digit).metrics
+    answer = msgspec.structs.replace(together, accuracy=own)
+    return Gain(judgement(digit).model, together, together, answer, saved=0.1, error=0.01)
+
+
+def test_a_sites_answers_are_kept_for_each_version_and_the_newest_comparison(tmp_path: Path) -> None:
+    judgements = EvaluationStore(tmp_path / "judgements")
+    for digit in (1, 2, 3):
+        _add(judgements, "loans", digit)
+    judgements.gained("loans", gain(2, 0.92))
+    judgements.gained("loans", gain(1, 0.91))
+    _add(judgements, "loans", 4)
+    judgements.keep()
+    found = EvaluationStore(tmp_path / "judgements").get("loans")
+    assert found is not None
+    assert found.model == judgement(4).model
+    assert found.gain == gain(2, 0.92), "and not that of an older version, which came later"
+    assert [answer.accuracy for answer in found.answers.values()] == [0.91, 0.92, 0.9, 0.9]
+    _add(judgements, "loans", 2)
+    found = judgements.get("loans")
+    assert found is not None
+    assert found.answers[judgement(2).model].accuracy == 0.92, "after a rollback"

@@ -1,0 +1,228 @@
+"""The consensus log on disk: votes with their proof, voters, proven marks, and what others have signed come back."""
+
+import errno
+import os
+import random
+import shutil
+from itertools import accumulate
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.errors import StateError
+from appliance.common.ids import Monotonic
+from appliance.common.settings import Consensus
+from appliance.raft import membership
+from appliance.raft.core import Raft
+from appliance.raft.hard_state import HardState, VoterHistory
+from appliance.raft.hash_chain import BEGINNING, following, is_unchained, unchained
+from appliance.raft.membership import encode_membership
+from appliance.raft.messages import CertifiedConfigChange, Entry, LogPoint, QuorumCertificate, Vote
+from appliance.raft.quorum_certificates import content_of
+from appliance.raft.snapshot import Compaction, Snapshot, encode_snapshot
+from appliance.storage import wal
+from appliance.storage.wal import ConsensusLog
+from tests.releases.stored import NODES, unpack
+from tests.simulation.raft.keys import VirtualKeys
+
+VOTERS = membership.of("abc")
+WIDER = VOTERS.with_learner("d", "d").promoted("d")
+ENTRIES = (Entry(1, 1, "leads", b"a"), Entry(2, 1, "data", b"two"), Entry(3, 1, "data", b"three"))
+MARKS = tuple(accumulate(ENTRIES, following, initial=BEGINNING))
+NEXT = Entry(3, 2, "leads", b"b")
+"""Of a later leader, in the place of an entry that was proven and not committed."""
+
+
+def signed(claim: Vote) -> QuorumCertificate:
+    """Return a claim with the signatures of a and b."""
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "ab"})
+
+
+CHANGED = Entry(5, 2, "members", encode_membership(WIDER))
+BEFORE = LogPoint(2, 4, bytes(32))
+FORMER = HardState(1, "a", signed(Vote("trial", VOTERS.key, BEGINNING, 1, "a")), roll=VoterHistory(VOTERS))
+STATE = HardState(
+    term=2,
+    voted_for="b",
+    risen=signed(Vote("trial", VOTERS.key, MARKS[3], 2, "b")),
+    commit=2,
+    proof=signed(Vote("held", VOTERS.key, MARKS[3])),
+    entries=ENTRIES[2:],
+    roll=VoterHistory(
+        VOTERS,
+        (CertifiedConfigChange(BEFORE, CHANGED, (), signed(Vote("sure", VOTERS.key, following(BEFORE, CHANGED)))),),
+    ),
+    signed={"a": (1, 2), "b": (1, 2)},
+)
+SNAPSHOT = Snapshot(2, 1, VOTERS, {"a": 1}, "a", {}, b"state", MARKS[2].chain)
+
+
+def fill(folder: Path) -> None:
+    with ConsensusLog(folder) as log:
+        log.save(FORMER, None, None, ENTRIES)
+
+
+def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
+    """Return what a node begins with, once it can."""
+    with ConsensusLog(folder) as log:
+        Raft(
+            node="a",
+            bootstrap=VOTERS,
+            settings=Consensus(),
+            hard_state=log.hard_state,
+            kept=log.kept,
+            random=random.Random(1),
+            now=Monotonic(0.0),
+            keys=VirtualKeys("a"),
+        )
+        return log.hard_state, log.kept.start, list(log.kept.entries)
+
+
+def test_all_of_it_comes_back(tmp_path: Path) -> None:
+    fill(tmp_path)
+    with ConsensusLog(tmp_path) as log:
+        log.save(STATE, None, 3, [NEXT])
+        log.save(None, None, None, [Entry(4, 2, "data", b"four")])
+    expected = STATE, BEGINNING, [*ENTRIES[:2], NEXT, Entry(4, 2, "data", b"four")]
+    assert opened(tmp_path) == expected
+    assert opened(tmp_path) == expected
+
+
+def test_a_proof_alone_comes_back(tmp_path: Path) -> None:
+    fill(tmp_path)
+    proven = replace(FORMER, proof=STATE.proof, entries=ENTRIES)
+    with ConsensusLog(tmp_path) as log:
+        log.save(proven, None, None, ())
+    assert opened(tmp_path)[0] == proven
+
+
+@pytest.mark.parametrize("state", [STATE, None], ids=["with another state", "with the same state"])
+def test_all_of_it_comes_back_after_a_compaction(tmp_path: Path, state: HardState | None) -> None:
+    fill(tmp_path)
+    with ConsensusLog(tmp_path) as log:
+        log.save(STATE, None, 3, [NEXT])
+        log.save(state, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
+    for _ in range(2):
+        assert opened(tmp_path) == (STATE, MARKS[2], [NEXT])
+
+
+def test_a_proof_outlives_the_log_that_a_snapshot_replaces(tmp_path: Path) -> None:
+    """What a crash leaves while a leader's snapshot is installed."""
+    fill(tmp_path)
+    with ConsensusLog(tmp_path) as log:
+        log.save(STATE, None, 3, [NEXT])
+    later = Snapshot(9, 2, WIDER, {}, None, {}, b"state", bytes(32))
+    (tmp_path / "snapshot").write_bytes(wal.frame(encode_snapshot(later)))
+    for _ in range(2):
+        assert opened(tmp_path) == (replace(STATE, commit=9), later.mark, [])
+
+
+def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_path: Path) -> None:
+    """Vote and voters are durable by then. Nobody was told of the rest."""
+    fill(tmp_path)
+    path = tmp_path / "log"
+    before = path.stat().st_size
+    with ConsensusLog(tmp_path) as log:
+        log.save(STATE, None, 3, [NEXT])
+    whole = path.read_bytes()
+    promised = HardState(STATE.term, STATE.voted_for, STATE.risen, roll=STATE.roll)
+    for length in range(before, len(whole), 5):
+        path.write_bytes(whole[:length])
+        assert opened(tmp_path) == (promised, BEGINNING, [*ENTRIES])
+    path.write_bytes(whole)
+    assert opened(tmp_path)[0] == STATE
+
+
+@pytest.mark.parametrize(
+    ("failing", "left"),
+    [
+        pytest.param(1, FORMER, id="vote"),
+        pytest.param(2, replace(STATE, commit=0, proof=None, entries=(), roll=FORMER.roll, signed={}), id="voters"),
+        pytest.param(3, replace(STATE, commit=0, proof=None, entries=(), signed={}), id="snapshot"),
+        pytest.param(4, replace(STATE, commit=2, proof=None, entries=(), signed={}), id="log"),
+    ],
+)
+def test_a_crash_leaves_what_was_promised_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int, left: HardState
+) -> None:
+    """Each file is replaced as a whole, in this order."""
+    fill(tmp_path)
+    real, targets = os.replace, []
+
+    def fail(source: str, target: Path) -> None:
+        targets.append(target.name)
+        if len(targets) == failing:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        real(source, target)
+
+    with ConsensusLog(tmp_path) as log:
+        monkeypatch.setattr(os, "replace", fail)
+        with pytest.raises(StateError, match="disk"):
+            log.save(STATE, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
+        monkeypatch.undo()
+    assert targets == ["vote", "voters", "snapshot", "log"][:failing]
+    assert opened(tmp_path) == (left, BEGINNING, [*ENTRIES])
+
+
+def test_damaged_voters_are_refused(tmp_path: Path) -> None:
+    fill(tmp_path)
+    path = tmp_path / "voters"
+    whole = path.read_bytes()
+    for position in range(len(whole)):
+        path.write_bytes(whole[:position] + bytes([whole[position] ^ 0x5A]) + whole[position + 1 :])
+        with pytest.raises(StateError, match="voters is damaged"):
+            ConsensusLog(tmp_path)
+
+
+def test_missing_voters_are_refused_beside_a_proof(tmp_path: Path) -> None:
+    fill(tmp_path)
+    with ConsensusLog(tmp_path) as log:
+        log.save(STATE, None, 3, [NEXT])
+    (tmp_path / "voters").unlink()
+    with pytest.raises(StateError, match="voters is missing"):
+        ConsensusLog(tmp_path)
+
+
+def test_a_proven_mark_whose_entries_do_not_follow_is_refused(tmp_path: Path) -> None:
+    fill(tmp_path)
+    far = Entry(9, 1, "data", b"")
+    proof = signed(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
+    with (tmp_path / "log").open("ab") as file:
+        file.write(wal.frame(msgspec.msgpack.encode([("proven", proof, [far])])))
+    with pytest.raises(StateError, match="log is damaged"):
+        ConsensusLog(tmp_path)
+
+
+# --- what version 0.1 has stored --------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("stored")
+    unpack("b76272b", folder)
+    return folder
+
+
+@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("cluster", ["clean", "killed"])
+def test_a_log_of_version_0_1_opens_and_goes_on(stored: Path, tmp_path: Path, cluster: str, node: str) -> None:
+    shutil.copytree(stored / cluster / node / "state/consensus", tmp_path, dirs_exist_ok=True)
+    state, start, entries = opened(tmp_path)
+    assert state == HardState(state.term, state.voted_for, commit=state.commit)
+    assert (start, entries[-1].index) == (unchained((1, 2048)), 2048 + len(entries))
+    assert state.commit > 4400
+    last = unchained((entries[-1].term, entries[-1].index))
+    first = Entry(last.index + 1, state.term + 1, "leads", b"node0")
+    mark = following(last, first)
+    assert not is_unchained(mark)
+    proof = signed(Vote("sure", VOTERS.key, mark))
+    later = replace(STATE, term=first.term, commit=mark.index, proof=proof, entries=())
+    with ConsensusLog(tmp_path) as log:
+        log.save(later, None, None, [first])
+    assert opened(tmp_path) == (later, start, [*entries, first])
+    snapshot = Snapshot(mark.index, mark.term, VOTERS, {}, None, {}, b"state", mark.chain)
+    with ConsensusLog(tmp_path) as log:
+        log.save(None, Compaction(snapshot, mark, ()), None, ())
+    assert opened(tmp_path) == (later, mark, [])

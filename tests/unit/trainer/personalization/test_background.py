@@ -1,0 +1,118 @@
+"""What a trainer does for its own site between two rounds, and when it does nothing."""
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from appliance.common.clock import system_clock
+from appliance.common.ids import digest_of
+from appliance.common.study import Study
+from appliance.site.work import WorkOrder
+from appliance.trainer.approvals import Approvals
+from appliance.trainer.personalization import background
+from appliance.trainer.personalization.background import BackgroundTrainer
+from appliance.trainer.personalization.local_model import LocalModel
+from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.trainer import Trainer
+from tests.process.waiting import until
+from tests.unit.site.server import Node
+from tests.unit.trainer.personalization.test_local_model import STUDY, Sums, samples
+
+
+class Process:
+    """What a trainer's process is to this thread."""
+
+    def __init__(self, folder: Path) -> None:
+        self.node = Node(folder / "state")
+        self.folder = folder / "trainer"
+        self.files = LocalModelStore(self.folder)
+        self.approvals = Approvals(folder, "ask")
+        self.approvals.add(STUDY, "alice")
+        self.left = threading.Event()
+        self.has_read: list[str] = []
+        self.meanwhile = self.started()
+
+    def started(self) -> BackgroundTrainer:
+        return BackgroundTrainer(self.approvals, self.read, self.node.socket, self.folder, self.left.set)
+
+    def read(self, study: Study) -> None:
+        self.has_read.append(study.name)
+        trainer = Trainer(study.training, Sums(samples(120), samples(40, 1)))
+        self.meanwhile.has_read(study, LocalModel(trainer, study, self.folder, save_s=0, clock=system_clock))
+
+    def waits_for_comparison(self, study: Study = STUDY) -> None:
+        """Leave a study whose rounds have ended before this site was done."""
+        model = Trainer(study.training, Sums(samples(120), samples(40, 1))).initial_model()
+        self.files.put(LocalModelRecord(study, waiting=(self.node.models.put(model),)))
+
+
+@pytest.fixture
+def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
+    for name, seconds in (("LOOK_EVERY_S", 0.05), ("LOOK_AGAIN_S", 0.02), ("DELETED_AFTER_S", 0.2)):
+        monkeypatch.setattr(background, name, seconds)
+    process = Process(tmp_path)
+    with process.node:
+        process.meanwhile.begin()
+        yield process
+        assert process.meanwhile.end()
+
+
+def test_what_a_study_left_over_is_done_once_the_cluster_is_idle(process: Process) -> None:
+    process.waits_for_comparison()
+    process.node.spare(studies={STUDY.name: STUDY.digest})
+    own = until(lambda: _compared(process), "it has learned, and compared")
+    assert own.model is not None
+    assert process.node.judgements.get(STUDY.name) is not None
+    assert not process.left.is_set()
+
+
+def _compared(process: Process) -> LocalModelRecord | None:
+    own = process.files.get(STUDY.name)
+    return own if own is not None and own.parts else None
+
+
+def test_a_process_that_has_read_one_studys_data_leaves_another_study_to_the_next(process: Process) -> None:
+    other = Study("other")
+    process.read(other)
+    process.waits_for_comparison()
+    process.node.spare(studies={STUDY.name: STUDY.digest}, is_idle=False)
+    process.approvals.add(other, "alice")
+    assert not process.left.wait(0.3), "a study trains, whose next round needs this process"
+    process.node.spare(studies={STUDY.name: STUDY.digest})
+    assert process.left.wait(10)
+
+
+@pytest.mark.parametrize("why", ["hours", "approval", "unknown", "another study", "a first model"])
+def test_no_time_for_itself(process: Process, why: str) -> None:
+    process.waits_for_comparison()
+    if why == "approval":
+        process.approvals.remove(STUDY)
+    if why == "a first model":  # no study trains yet; who wants to start one waits for it
+        process.node.assign(WorkOrder("first", 0, None, Study("other")))
+        until(lambda: process.node.desk.present, "the node needs something")
+    process.node.spare(
+        studies=None if why == "unknown" else {STUDY.name: STUDY.digest},
+        may_train=why != "hours",
+        is_idle=why != "another study",
+    )
+    assert not process.left.wait(0.3)
+    assert not process.has_read
+    assert _compared(process) is None
+    assert process.files.get(STUDY.name) is not None
+
+
+def test_what_was_learned_for_a_deleted_study_is_removed(process: Process) -> None:
+    process.read(Study("other"))
+    kept = Study("kept")
+    for study in (STUDY, kept):
+        process.files.put(LocalModelRecord(study, model=process.files.put_model(study.name, b"weights")))
+    process.node.spare(studies=None)
+    assert not process.left.wait(0.5), "a node that has no leader may not know it yet"
+    assert process.files.studies().keys() == {STUDY.name, "kept"}
+    process.node.spare(studies={"kept": kept.digest})
+    until(lambda: process.files.get(STUDY.name) is None, "it is removed")
+    assert process.files.studies().keys() == {"kept"}
+    assert [path.name for path in sorted((process.folder / "own").iterdir())] == ["kept.json", "kept.safetensors"]
+    assert digest_of(b"weights") == process.files.studies()["kept"].model

@@ -1,0 +1,172 @@
+"""No single row shows in a trained model: what an attacker sees who knows all rows but one."""
+
+import math
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from scipy.stats import beta
+from torch import Tensor, nn
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.dp_sgd import LONGEST, DpSgdLoop, PerSampleClipper
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.shared_tensors import Network
+from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
+
+TRIALS = 400
+NOISE_OF_EPSILON_1 = 3.73
+"""For one step with all rows and delta 1e-5."""
+
+
+def moved_to_canary(features: Tensor, noise: float) -> list[float]:
+    """Return in each trial how far a step moves the weights that only the canary's feature reaches."""
+    torch.set_num_threads(1)  # as a trainer does
+    layer = nn.Linear(4, 2)
+    nn.init.zeros_(layer.weight)
+    task = Points(features, layer)
+    network = Network(task, 0)
+    base = network.content()
+    paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), chance=SecureRandom())
+    fitting = DpSgdLoop(task, network, TRAINING, 1, paid)
+    found = []
+    for _ in range(TRIALS):
+        network.load(base)
+        list(fitting.run())
+        of_canary = network.tensors()["weight"][:, -1]
+        found.append(float(of_canary[1] - of_canary[0]))
+    return found
+
+
+def proven_epsilon(without: list[float], with_it: list[float], delta: float = 1e-5) -> float:
+    """Return the least epsilon that explains how well the trials can be told apart, with a confidence of 99.9 %.
+
+    The threshold is chosen by the first half of the trials, and judged by the second (Jagielski et al. 2020).
+    """
+    half = TRIALS // 2
+    candidates = np.linspace(min(without), max(with_it), 50)
+    gap = [
+        np.mean(np.array(with_it[:half]) > limit) - np.mean(np.array(without[:half]) > limit) for limit in candidates
+    ]
+    limit = candidates[int(np.argmax(gap))]
+    hits, alarms = (int(np.sum(np.array(each[half:]) > limit)) for each in (with_it, without))
+    least_hits = beta.ppf(0.0005, hits, half - hits + 1) if hits else 0.0
+    most_alarms = beta.ppf(0.9995, alarms + 1, half - alarms) if alarms < half else 1.0
+    return max(0.0, math.log(max(least_hits - delta, 1e-9) / most_alarms))
+
+
+def audit(noise: float) -> float:
+    others = points(rows=9)
+    others[:, -1] = 0
+    canary = torch.tensor([[1.0, 0.0, 0.0, 1000.0]])  # no row could show more
+    return proven_epsilon(moved_to_canary(others, noise), moved_to_canary(torch.cat([others, canary]), noise))
+
+
+def test_a_canary_stays_below_the_epsilon_that_is_claimed() -> None:
+    assert audit(NOISE_OF_EPSILON_1) <= 1.0
+
+
+def test_the_audit_would_notice_missing_noise() -> None:
+    assert audit(noise=0.0) > 3.0
+
+
+class Squares(nn.Module):
+    """Uses a layer twice and others not at all, so that only single rows give the right lengths."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner, self.outer, self.unused = nn.Linear(4, 4), nn.Linear(4, 2), nn.Linear(4, 2)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        outputs: Tensor = self.outer(self.inner(self.inner(rows).tanh()))
+        return outputs
+
+
+class Mixing(nn.Linear):
+    """Each row's answer depends on the others of its batch."""
+
+    def forward(self, rows: Tensor) -> Tensor:
+        return super().forward(rows - rows.mean(0))
+
+
+class Sequences(nn.Module):
+    """What no library can compute for all rows at once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.inner, self.outer = nn.GRU(1, 3, batch_first=True), nn.Linear(3, 2)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        outputs: Tensor = self.outer(self.inner(rows.unsqueeze(2))[0][:, -1])
+        return outputs
+
+
+@pytest.mark.parametrize(
+    ("module", "is_quick"),
+    [
+        (nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 2)), True),
+        (Squares(), False),
+        (Mixing(4, 2), False),
+        (Sequences(), False),
+    ],
+)
+def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> None:
+    features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
+    task = Points(features, module)
+    shortened = PerSampleClipper(task, Network(task, 0))
+    total, losses = shortened.sum(features, task.training.targets)  # type: ignore[attr-defined]
+    assert shortened._is_quick is is_quick
+    wanted = [torch.zeros_like(parameter) for parameter in module.parameters()]
+    for row, target in zip(features, task.training.targets, strict=True):  # type: ignore[attr-defined]
+        loss = nn.functional.cross_entropy(module(row.unsqueeze(0)), target.unsqueeze(0))
+        found = torch.autograd.grad(loss, [*module.parameters()], allow_unused=True)
+        length = math.sqrt(sum(float(gradient.square().sum()) for gradient in found if gradient is not None))
+        for part, gradient in zip(wanted, found, strict=True):
+            if gradient is not None:
+                part.add_(gradient * (LONGEST / max(length, LONGEST)))
+    for part, found_part in zip(wanted, total, strict=True):
+        torch.testing.assert_close(found_part, part, rtol=1e-3, atol=1e-5)
+    assert losses.shape == (12,)
+
+
+def test_a_row_without_a_finite_gradient_counts_for_nothing() -> None:
+    features = points(5)
+    whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).sum(
+        *next(task.training.batches([torch.arange(4)]))
+    )
+    features[4] = torch.inf
+    spoilt, _ = PerSampleClipper(task, Network(task, 0)).sum(*next(task.training.batches([torch.arange(5)])))
+    for one, other in zip(whole, spoilt, strict=True):
+        torch.testing.assert_close(one, other)
+
+
+def test_chance_takes_each_row_as_often_as_it_should() -> None:
+    chance = SecureRandom()
+    taken = [chance.some(1000, 0.02) for _ in range(1000)]
+    assert all((np.diff(places) > 0).all() for places in taken)
+    counts = np.bincount(np.concatenate(taken), minlength=1000)
+    assert len(counts) == 1000
+    assert counts.mean() == pytest.approx(20, abs=0.9), "six standard deviations"
+    assert counts.var() == pytest.approx(19.6, rel=0.3)
+    assert chance.some(5, 1.0).tolist() == [0, 1, 2, 3, 4]
+    numbers = chance.normal(100_001)
+    assert abs(numbers.mean()) < 0.02
+    assert numbers.std() == pytest.approx(1, abs=0.02)
+
+
+class OwnLoop(Points):
+    def fit(self, *_: Any) -> None:
+        """As ``Task.fit``."""
+
+
+def test_what_can_not_be_trained_with_a_budget_is_said(tmp_path: Path) -> None:
+    with pytest.raises(OperatorError, match=r"rounds\.last: is missing"):
+        account(tmp_path, last=None)
+    with pytest.raises(OperatorError, match="has a training loop of its own"):
+        account(tmp_path, OwnLoop(points()))
+    with pytest.raises(OperatorError, match=r"BatchNorm \(1\), which mixes rows"):
+        trainer(tmp_path, Points(points(), nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))))

@@ -1,0 +1,211 @@
+"""A site's own trees: they answer as the library that grew them does, without it, and damaged ones are refused."""
+
+import sys
+import threading
+import time
+from typing import Any
+
+import lightgbm
+import numpy as np
+import pytest
+import torch
+from numpy.typing import NDArray
+
+from appliance.aggregation.serialization import layout_of, parse, serialise
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.model_metadata import TensorLayout
+from appliance.trainer.samples import Samples
+from appliance.trainer.tabular.boosting import grow, is_available
+from appliance.trainer.tabular.options import parse as options_of
+from appliance.trainer.tabular.task import TabularTask
+from appliance.trainer.tabular.tree_model import trees_in
+from tests.process.waiting import until
+
+NUMBERS = 5
+TINY = np.float32(1e-40)
+ODD = [np.nan, 0.0, -0.0, TINY, -TINY, 1e-35, -1e-35, 1e30, -1e30, np.inf, -np.inf]
+
+
+def rows(count: int, seed: int) -> NDArray[np.float32]:
+    """Return numbers of several sizes, some of them missing, and codes of few, some and many categories."""
+    random = np.random.default_rng(seed)
+    numbers = random.normal(size=(count, NUMBERS)) * [1, 1, 1e-3, 1e30, 1]
+    numbers[:, 1] = numbers[:, 1].clip(0, None)  # many zeros
+    numbers[:, 4] = numbers[:, 4].round()
+    numbers[:, :4][random.random((count, 4)) < 0.1] = np.nan  # the fifth is never missing
+    codes = random.integers(0, [3, 20, 400], size=(count, 3))
+    return np.hstack([numbers, codes]).astype(np.float32)
+
+
+def task(classes: int = 2, count: int = 800, seed: int = 0, seen: int | None = None) -> TabularTask:
+    """Make a task whose labels need numbers, missing ones and categories; of the classes, only some are seen."""
+
+    def samples(count: int, seed: int) -> Samples:
+        found = rows(count, seed)
+        score = (
+            np.nan_to_num(found[:, 0], nan=2) + (found[:, 1] > 0.5) + found[:, 4] + found[:, 6] % 3 + found[:, 7] % 2
+        )
+        ends = np.quantile(score, np.linspace(0, 1, (seen or classes) + 1)[1:-1])
+        return Samples(torch.from_numpy(found), torch.from_numpy(np.digitize(score, ends)))
+
+    options = options_of(
+        {
+            "label": "label",
+            "classes": [f"class {number}" for number in range(classes)],
+            "numbers": [f"number {number}" for number in range(NUMBERS)],
+            "categories": {"few": 2, "some": 19, "many": 399},
+        }
+    )
+    return TabularTask(options, samples(count, seed), samples(max(count // 4, 2), seed + 1), 0)
+
+
+def grown(task: TabularTask, seed: int = 0) -> bytes:
+    content = grow(task, seed=seed, threads=1, heard=lambda: False)
+    assert content is not None
+    return content
+
+
+def chances(content: bytes, found: NDArray[np.float32]) -> NDArray[np.float32]:
+    with torch.no_grad():
+        answers: NDArray[np.float32] = trees_in(content)(torch.from_numpy(found)).softmax(1).numpy()
+    return answers
+
+
+@pytest.fixture(scope="module")
+def content() -> bytes:
+    return grown(task(count=200))
+
+
+@pytest.mark.parametrize("classes", [2, 5])
+@pytest.mark.parametrize("seed", range(2))
+def test_the_trees_answer_as_the_library_does(monkeypatch: pytest.MonkeyPatch, classes: int, seed: int) -> None:
+    boosters: list[lightgbm.Booster] = []
+    train = lightgbm.train
+
+    def kept(*args: Any, **more: Any) -> lightgbm.Booster:
+        boosters.append(train(*args, **more))
+        return boosters[0]
+
+    monkeypatch.setattr(lightgbm, "train", kept)
+    about = task(classes, seed=10 * seed)
+    content = grown(about, seed)
+
+    random = np.random.default_rng(seed)
+    asked = rows(2000, seed + 5)
+    asked[:, NUMBERS:][random.random((2000, 3)) < 0.1] = 4097  # no site has seen it
+    # At each split's threshold, and the numbers next to it.
+    nodes = boosters[0].dump_model()["tree_info"]
+    ends = np.array([end for node in nodes for end in thresholds(node["tree_structure"])], np.float32)
+    near = np.concatenate([ends, np.nextafter(ends, np.float32(np.inf)), np.nextafter(ends, np.float32(-np.inf)), ODD])
+    odd = random.random((2000, NUMBERS)) < 0.3
+    asked[:, :NUMBERS][odd] = random.choice(near.astype(np.float32), odd.sum())
+
+    raw = np.asarray(boosters[0].predict(asked, raw_score=True)).reshape(len(asked), -1)
+    if classes == 2:
+        raw = np.hstack([np.zeros_like(raw), raw])
+    logits = raw + np.log((np.bincount(about.training.targets) + 0.5) / (len(about.training) + 0.5 * classes))
+    expected = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
+    assert len(nodes) > 20 * (1 if classes == 2 else classes)
+    assert np.abs(chances(content, asked) - expected).max() < 1e-5
+
+
+def thresholds(node: dict[str, Any]) -> list[float]:
+    if "leaf_value" in node:
+        return []
+    own = [node["threshold"]] if node["decision_type"] == "<=" and abs(node["threshold"]) < 1e38 else []
+    return own + thresholds(node["left_child"]) + thresholds(node["right_child"])
+
+
+def test_other_rows_than_it_has_learned_from(content: bytes) -> None:
+    with pytest.raises(ValueError, match="rows of 8 numbers, and not of 7"):
+        trees_in(content)(torch.zeros(1, 7))
+
+
+def test_the_same_seed_gives_the_same_bytes() -> None:
+    about = task(count=300)
+    assert grown(about, 1) == grown(about, 1) != grown(about, 2)
+
+
+def test_a_program_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    content = grown(task(5, count=150))
+    monkeypatch.setitem(sys.modules, "lightgbm", None)
+    module, found = trees_in(content), torch.from_numpy(rows(300, 7))
+    program = torch.export.export(module, (found[:2],), dynamic_shapes=({0: torch.export.Dim("batch")},)).module()
+    assert torch.equal(program(found), module(found))
+
+
+@pytest.mark.parametrize(("classes", "count", "seen"), [(2, 10, 2), (2, 1, 1), (2, 300, 1), (5, 300, 1)])
+def test_too_little_to_learn_from(classes: int, count: int, seen: int) -> None:
+    """Then the answer is how often the site has each class; none is impossible."""
+    about = task(classes, count, seen=seen)
+    often = np.bincount(about.training.targets, minlength=classes) + 0.5
+    assert chances(grown(about), rows(5, 1)) == pytest.approx(np.tile(often / often.sum(), (5, 1)))
+
+
+def test_a_class_that_the_site_has_never_seen() -> None:
+    about = task(4, 600, seen=3)
+    content = grown(about)
+    found = chances(content, about.held_out.features.numpy())
+    assert (found.argmax(1) == about.held_out.targets.numpy()).mean() > 0.6
+    assert 1e-5 < found[:, 3].min() <= found[:, 3].max() < 0.01
+
+
+def test_it_ends_at_once_when_it_is_told_to() -> None:
+    about, before = task(5, 100_000), threading.active_count()
+    started = time.monotonic()
+    assert grow(about, seed=0, threads=1, heard=lambda: time.monotonic() > started + 0.1) is None
+    assert time.monotonic() < started + 1
+    until(lambda: threading.active_count() <= before, "the library's own step ends, and no other begins", within_s=60)
+
+
+def test_a_site_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert is_available()
+    monkeypatch.setitem(sys.modules, "lightgbm", None)
+    with pytest.raises(OperatorError, match=r"pip install 'p2pfl-node\[trees\]'"):
+        grown(task(count=20))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("columns", 16),  # twice as many as a row has numbers
+        ("columns", -1),
+        ("columns", 0.5),
+        ("columns", np.nan),
+        ("sets", 1e6),
+        ("members", -1),
+        ("values", np.nan),
+        ("base", np.inf),
+        ("width", 3),
+    ],
+)
+def test_trees_that_contradict_themselves(content: bytes, name: str, value: float) -> None:
+    arrays = {each: array.copy() for each, array in parse(content, layout_of(content)).items()}
+    arrays[name].flat[-1] = value
+    with pytest.raises(RemoteError):
+        trees_in(serialise(arrays, layout_of(content)))
+
+
+@pytest.mark.parametrize("name", ["base", "columns", "members", "sets", "thresholds", "values", "width"])
+def test_trees_that_lack_a_part_or_have_one_of_another_shape(content: bytes, name: str) -> None:
+    whole = parse(content, layout_of(content))
+    part = whole.pop(name)
+    others = [np.concatenate([part, part])[None], np.array(np.nan, np.float32)]
+    for arrays in (whole, *({**whole, name: other} for other in others)):
+        layout = tuple(TensorLayout(each, "F32", arrays[each].shape) for each in sorted(arrays))
+        with pytest.raises(RemoteError):
+            trees_in(serialise(arrays, layout))
+
+
+def test_damaged_bytes_are_refused_or_answer(content: bytes) -> None:
+    random = np.random.default_rng(0)
+    asked = torch.from_numpy(rows(10, 0))
+    for _ in range(300):
+        damaged = bytearray(content)
+        damaged[random.integers(len(content))] ^= 1 << int(random.integers(8))
+        end = len(content) if random.random() < 0.5 else int(random.integers(len(content)))
+        try:
+            module = trees_in(bytes(damaged[:end]))
+        except RemoteError:
+            continue
+        assert module(asked).shape == (10, 2)

@@ -1,0 +1,76 @@
+"""Whatever a program writes as CSV is read as it was written, or refused for a reason that is true."""
+
+import csv
+import io
+import re
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as some
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.value_matching import plain
+
+Quoting = Literal[0, 1, 2]
+DOUBTFUL = re.compile(r"line \d+: income has \S+: write \d+ if that is more than a thousand, else ")
+"""The only reason why a table of these may be refused: each mark in its numbers has three digits behind it."""
+
+NUMBERS = (
+    some.none() | some.floats(-1e6, 1e6, width=32) | some.integers(-(10**6), 10**6) | some.sampled_from([1.234, 0.5])
+)
+TEXTS = some.text(some.characters(exclude_categories=["Cs"], exclude_characters="\0\r"), max_size=12)
+ROWS = some.lists(some.tuples(NUMBERS, TEXTS, TEXTS), min_size=1, max_size=8)
+
+
+def write(
+    rows: list[tuple[float | None, str, str]], separator: str, quoting: Quoting, decimal: str, missing: str, end: str
+) -> str:
+    file = io.StringIO(newline="")
+    table = csv.writer(file, delimiter=separator, quoting=quoting, lineterminator=end)
+    table.writerow(["income", "job", "note"])
+    for income, job, note in rows:
+        table.writerow([missing if income is None else str(income).replace(".", decimal), job, note])
+    return file.getvalue()
+
+
+@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    rows=ROWS,
+    separator=some.sampled_from(",;\t|"),
+    quoting=some.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC]),
+    decimal=some.sampled_from(".,"),
+    missing=some.sampled_from(["", "NA", "NaN", "null", "-", r"\N"]),
+    end=some.sampled_from(["\n", "\r\n"]),
+    encoding=some.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+)
+@example([(1.5, "a\nb", 'c"'), (None, ' "x', "sep=;")], ",", csv.QUOTE_MINIMAL, ",", "", "\n", "utf-8")
+def test_what_was_written_is_read(
+    tmp_path: Path,
+    rows: list[tuple[float | None, str, str]],
+    separator: str,
+    quoting: Quoting,
+    decimal: str,
+    missing: str,
+    end: str,
+    encoding: str,
+) -> None:
+    path = tmp_path / "t.csv"
+    path.write_bytes(write(rows, separator, quoting, decimal, missing, end).encode(encoding))
+    try:
+        table = Table(path, ["income"], ["job", "note"])
+    except OperatorError as error:
+        refusal = str(error)
+    else:
+        refusal = ""
+    if refusal:
+        assert DOUBTFUL.search(refusal)
+        assert not any(re.search(r"[.,](\d{1,2}|\d{4,})$", str(income)) for income, *_ in rows)
+        return
+    expected = [np.nan if income is None else income for income, *_ in rows]
+    assert np.array_equal(table.numbers("income"), np.array(expected, np.float32), equal_nan=True)
+    for name, written in (("job", [job for _, job, _ in rows]), ("note", [note for *_, note in rows])):
+        values, places = table.texts(name)
+        assert [values[each] for each in places] == [*map(plain, written)]

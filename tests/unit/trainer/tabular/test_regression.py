@@ -1,0 +1,181 @@
+"""The task ``tabular`` without classes: its label is an amount."""
+
+import csv
+import io
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import joblib
+import numpy as np
+import pytest
+import torch
+
+from appliance.aggregation.column_statistics import with_pooled
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Aggregation, Data, Rounds, TaskSettings, Training
+from appliance.common.study import Study
+from appliance.local.simulation import Simulation
+from appliance.trainer.export import program_of
+from appliance.trainer.tabular import regression
+from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.predict import predict
+from appliance.trainer.tabular.schema_check import match_report
+from appliance.trainer.tabular.task import tabular
+from appliance.trainer.task import Task
+from appliance.trainer.trainer import Trainer
+
+OPTIONS: dict[str, Any] = {"label": "cost", "numbers": ["age", "days"], "hidden": [16]}
+
+
+def write(path: Path, rows: int = 1000, offset: float = 0.0, seed: int = 0) -> Path:
+    """Write patients: a few of them cost more than all others together."""
+    random = np.random.default_rng(seed)
+    age, days = random.uniform(20, 90, rows), random.poisson(5, rows)
+    cost = offset + 10 * days + np.exp(age / 13 + random.normal(0, 0.8, rows))
+    np.savetxt(path, np.column_stack([age, days, cost]), fmt="%.2f", delimiter=",", header="age,days,cost", comments="")
+    return path
+
+
+def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> Task:
+    return tabular(Data("table", path, **(data or {})), OPTIONS | options, path.parent)
+
+
+def trained(task: Task, epochs: int = 15) -> tuple[Trainer, bytes]:
+    trainer = Trainer(Training(epochs=epochs, learning_rate=0.003, batch_size=256), task)
+    found = trainer.train(with_pooled(trainer.initial_model(), trainer.sums().pooled()), round=1, stop=Event())
+    assert found is not None
+    return trainer, found.weights
+
+
+def columns(path: Path, *names: str) -> list[np.ndarray]:
+    rows = list(csv.DictReader(path.read_text().splitlines()))
+    return [np.array([float(row[name]) for row in rows]) for name in names]
+
+
+@pytest.mark.parametrize("offset", [0.0, 1e7])
+def test_totals_stay_true_though_few_rows_cost_most(tmp_path: Path, offset: float) -> None:
+    new, said = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "said.csv"
+    trainer, model = trained(make(write(tmp_path / "t.csv", 6000, offset), {"held_out": new}))
+    rows, figures = predict(OPTIONS, model, new, said)
+    names = "cost", "cost_predicted", "cost_low", "cost_high"
+    cost, told, low, high = (each - offset for each in columns(said, *names))
+    assert np.median(cost) < 0.5 * cost.mean(), "skewed"
+    assert told.sum() == pytest.approx(cost.sum(), rel=0.07)
+    assert rows == 6000
+    assert figures == pytest.approx(
+        {"predicted total": (told + offset).sum(), "predicted mean": (told + offset).mean()}, rel=1e-6
+    )
+    assert ((low <= told) & (told <= high)).all()
+    metrics, inside = trainer.evaluate(model), ((low <= cost) & (cost <= high)).mean()
+    assert inside == pytest.approx(0.8, abs=0.06)
+    assert not metrics.has_accuracy
+    assert metrics.own == pytest.approx(
+        {
+            "R2": 1 - ((cost - told) ** 2).mean() / cost.var(),
+            "absolute error": np.abs(cost - told).mean(),
+            "RMSE": ((cost - told) ** 2).mean() ** 0.5,
+            "share in range": inside,
+        },
+        rel=0.01,
+    )
+
+
+def test_three_sites_reach_together_what_the_columns_tell(tmp_path: Path) -> None:
+    random = np.random.default_rng(0)
+    speed, memory = random.normal(60, 20, 3000), random.choice([4, 8, 16], 3000)
+    price = 900 + 12 * speed + 60 * memory + random.normal(0, 100, 3000)
+    table = np.column_stack([speed, memory, price])
+    np.savetxt(
+        tmp_path / "t.csv", table, fmt="%.1f", delimiter=";", header="speed;memory;price", comments="", encoding="utf-8"
+    )
+    options: dict[str, Any] = {"label": "price", "numbers": ["speed", "memory"]}
+    study = Study(
+        "prices",
+        task=TaskSettings("tabular", "prices", options=options),
+        training=Training(learning_rate=0.005),
+        rounds=Rounds(watch="R2"),
+    )
+    sites = [Data("table", tmp_path / "t.csv", shard=shard, shards=3, alpha=0.5) for shard in range(3)]
+    with joblib.parallel_config("threading"):
+        simulation = Simulation(study, sites, tmp_path)
+        first, *_, last = simulation.run(12, Aggregation())
+    assert not simulation.went_back
+    assert first.own["R2"] < 0.2
+    assert last.own["R2"] > 0.9
+    assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
+
+
+def test_an_exported_program_says_the_amount_and_its_range(tmp_path: Path) -> None:
+    task = make(write(tmp_path / "t.csv", 200))
+    _, model = trained(task, epochs=1)
+    program = torch.export.load(io.BytesIO(program_of(task, model, {}))).module()
+    told, low, high = program(torch.tensor([[50.0, 5.0], [np.nan, 1.0]])).T
+    assert ((low <= told) & (told <= high)).all()
+    assert told.mean() > 50, "euros, not spreads"
+
+
+def test_the_ends_never_cross_the_mean() -> None:
+    outputs = torch.tensor([[0.0, -1.0, 2.0, 100.0, 10.0], [3.0, 1.0, -1.0, 100.0, 10.0]])
+    assert regression.answers(outputs).tolist() == [[100, 90, 120], [130, 90, 130]]
+
+
+def test_numbers_as_people_in_europe_write_them(tmp_path: Path) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text("age;days;cost\n" + "61,5;2;1234,5\n40;1;\n33;7;-8,25\n" * 10, encoding="utf-8")
+    task = make(path)
+    assert {*task.training.targets.tolist(), *task.held_out.targets.tolist()} == {1234.5, -8.25}  # type: ignore[attr-defined]
+    assert len(task.training) + len(task.held_out) == 20, "rows without an amount teach nothing"
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        ("12 %", "line 3: cost is not a number: '12 %'. If these are no amounts, the study must name them: classes = "),
+        ("2024-01-31", "line 3: cost is not a number: '2024-01-31'"),
+        ("yes", "line 3: cost is not a number: 'yes'"),
+        ('"1,234.50"', "line 3: cost is not a number: '1,234.50'; write no mark between thousands"),
+        ("inf", "line 3: cost is inf, and amounts go to 1e+15; leave it empty if nobody knows the amount"),
+        ("9e30", "line 3: cost is 9e+30, and amounts go to 1e+15"),
+    ],
+)
+def test_what_is_no_amount(tmp_path: Path, value: str, said: str) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text(f"age,days,cost\n1,2,3\n1,2,{value}\n")
+    with pytest.raises(OperatorError) as problem:
+        make(path)
+    assert str(problem.value).startswith(f"{path}: {said}")
+
+
+def test_whoever_forgets_the_classes_is_told(tmp_path: Path) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text("age,days,cost\n" + "1,2,0\n1,2,1\n" * 10)
+    first, *_ = match_report(TaskSettings("tabular", "t", options=OPTIONS), Data("table", path))
+    assert first.startswith(
+        "WARNING: cost has no other amounts than 0, 1. If they are classes, the study must name them"
+    )
+
+
+def test_an_amount_beyond_the_range_counts_as_its_end(tmp_path: Path) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text("age,days,cost\n" + "1,2,-5\n1,2,7\n1,2,inf\n" * 10)
+    task = make(path, range=[0, 100])
+    assert {*task.training.targets.tolist(), *task.held_out.targets.tolist()} == {0, 7, 100}  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"class_weights": [1, 2]}, "class_weights: has no effect without classes; remove it"),
+        ({"classes": ["a", "b"], "range": [0, 1]}, "range: has no effect on classes; remove it"),
+        ({"range": [5, 5]}, "range: must be the least and the largest amount, such as [0, 100000]"),
+        ({"range": [0, 1e300]}, "range: must be the least and the largest amount, such as [0, 100000]"),
+        ({"range": 5}, "range: must be a list, and is a whole number"),
+        ({"range": [5]}, "range: "),
+        ({"classes": []}, "classes: has 0 entries; at least 2 are needed"),
+    ],
+)
+def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
+    with pytest.raises(OperatorError) as problem:
+        parse(OPTIONS | options)
+    assert str(problem.value).startswith(f"task.options.{said}")

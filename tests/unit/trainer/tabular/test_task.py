@@ -1,0 +1,168 @@
+"""The task ``tabular``: from a site's file to a network that learns, with what all sites know of the columns."""
+
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from appliance.aggregation.column_statistics import with_pooled
+from appliance.aggregation.count_rounding import coarse
+from appliance.common.errors import OperatorError
+from appliance.common.settings import Data, Training
+from appliance.trainer.tabular.feature_encoder import Encoder, rows_of
+from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.predict import predict
+from appliance.trainer.tabular.table import Table
+from appliance.trainer.tabular.task import tabular
+from appliance.trainer.task import Task
+from appliance.trainer.trainer import Trainer
+
+OPTIONS: dict[str, Any] = {
+    "label": "repaid",
+    "classes": ["no", "yes"],
+    "numbers": ["income", "debt"],
+    "categories": {"job": ["clerk", "smith", "none"], "town": 8},
+    "hidden": [16],
+}
+
+
+def write(path: Path, rows: int = 400, seed: int = 0) -> Path:
+    """Write loans: who earns more than he owes repays, and every tenth income is unknown."""
+    random = np.random.default_rng(seed)
+    lines = ["income,debt,job,town,repaid"]
+    for number in range(rows):
+        income, debt = random.normal(50_000, 10_000), random.normal(50_000, 10_000)
+        told = "" if number % 10 == 9 else f"{income:.0f}"
+        job, town = random.choice(["clerk", "Smith", "farmer", "none", "NA"]), random.choice(["Zug", "Bern", ""])
+        lines.append(f"{told},{debt:.0f},{job},{town},{'Yes' if income > debt else 'no'}")
+    path.write_text("\n".join([*lines, ""]))
+    return path
+
+
+def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> Task:
+    return tabular(Data("table", path, **(data or {})), OPTIONS | options, path.parent)
+
+
+def test_a_row_as_the_network_sees_it(tmp_path: Path) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text("income,debt,job,town,repaid\n3,NA,Smith,Zug,no\n-1,5,farmer,,yes\n5,5,NONE,Bern,yes\n,5,,ZUG,no\n")
+    options = parse(OPTIONS)
+    encoder = Encoder(options)
+    encoder.pooled[2:] = torch.tensor([[1.0, 0.0, 0.0, 0.0], [2.0, 0.0, 0.0, 0.0]])
+    seen = encoder(torch.from_numpy(rows_of(Table(path, options.numbers), options)))
+    assert seen.shape == (4, encoder.width) == (4, 2 * 2 + 2 + 4 + 8)
+    assert seen[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "scaled; a missing one is in the middle"
+    assert seen[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while nobody knows the spread"
+    assert seen[:, 4:6].tolist() == [[0, 1], [0, 0], [0, 0], [1, 0]], "which number is missing"
+    assert seen[:, 6:10].tolist() == [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]], "listed ones, all others"
+    towns = seen[:, 10:]
+    assert towns.sum(1).tolist() == [1, 0, 1, 1]
+    assert torch.equal(towns[0], towns[3]), "however it is written"
+
+
+def test_the_sums_of_columns_dont_tell_how_many_rows_there_are_either(tmp_path: Path) -> None:
+    task = make(write(tmp_path / "t.csv", 1000))
+    whole, part = (Trainer(Training(), task, tells_part=tells_part).sums() for tells_part in (False, True))
+    assert {values + missing for values, missing, _, _ in whole.columns} == {len(task.training)}
+    assert {values + missing for values, missing, _, _ in part.columns} == {coarse(len(task.training))}
+    assert len(task.training) != coarse(len(task.training))
+    assert part.pooled()[2:] == pytest.approx(whole.pooled()[2:], rel=0.05)
+
+
+def test_a_site_learns_and_its_model_is_applied_to_a_new_file(tmp_path: Path) -> None:
+    trainer = Trainer(Training(epochs=8, learning_rate=0.01), make(write(tmp_path / "t.csv", 1000)))
+    model = with_pooled(trainer.initial_model(), trainer.sums().pooled())
+    trained = trainer.train(model, round=1, stop=Event())
+    assert trained is not None
+    assert trainer.evaluate(trained.weights).accuracy > 0.85
+    new, said = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "said.csv"
+    counted = predict(OPTIONS, trained.weights, new, said)
+    table = Table(said, ["repaid_no", "repaid_yes"])
+    found, places = table.texts("repaid_predicted")
+    assert said.read_text().splitlines()[1].startswith(f'"{new.read_text().splitlines()[1].split(",")[0]}",')
+    truth, rows = Table(new).texts("repaid")
+    right = [found[place] == truth[row] for place, row in zip(places, rows, strict=True)]
+    assert np.mean(right) > 0.85
+    assert counted == (300, {name: sum(found[place] == name for place in places) for name in ("no", "yes")})
+    likely = np.stack([table.numbers("repaid_no"), table.numbers("repaid_yes")], axis=1)
+    assert np.allclose(likely.sum(1), 1, atol=1e-5)
+    assert [found[place] for place in places] == [["no", "yes"][one] for one in likely.argmax(1)]
+
+
+def test_rows_without_a_label_teach_nothing(tmp_path: Path) -> None:
+    path = write(tmp_path / "t.csv", 100)
+    text = path.read_text()
+    path.write_text(text.replace(",no\n", ",\n"))
+    task = make(path, held_out=0.1)
+    assert len(task.training) + len(task.held_out) == text.count(",Yes")
+
+
+def test_a_class_may_be_called_none(tmp_path: Path) -> None:
+    path = tmp_path / "t.csv"
+    path.write_text("income,debt,job,town,repaid\n" + "1,2,a,b,None\n1,2,a,b,late\n1,2,a,b,NA\n" * 10)
+    task = make(path, classes=["none", "late"])
+    assert len(task.training) + len(task.held_out) == 20
+
+
+def test_a_separate_file_to_judge_by(tmp_path: Path) -> None:
+    others = write(tmp_path / "tests.csv", 30, seed=1)
+    task = make(write(tmp_path / "t.csv", 100), {"held_out": others})
+    assert (len(task.training), len(task.held_out)) == (100, 30)
+
+
+def test_class_weights_make_a_mistake_on_a_rare_class_dearer(tmp_path: Path) -> None:
+    path = write(tmp_path / "t.csv", 50)
+    outputs, targets = torch.tensor([[5.0, 0.0], [5.0, 0.0]]), torch.tensor([0, 1])
+    even, uneven = (make(path, class_weights=weights).loss(outputs, targets) for weights in (None, [1, 9]))
+    assert uneven > 1.5 * even
+
+
+def _refusal(path: Path, data: dict[str, Any] | None = None, **options: object) -> str:
+    with pytest.raises(OperatorError) as problem:
+        make(path, data, **options)
+    return str(problem.value).replace(f"{path}", "FILE")
+
+
+def test_what_does_not_fit_is_one_sentence(tmp_path: Path) -> None:
+    path = write(tmp_path / "t.csv", 40)
+    path.write_text(path.read_text() + "1,2,a,b,perhaps\n")
+    assert _refusal(path) == (
+        "FILE: line 42: repaid is 'perhaps', and the study knows only no, yes. If this site means the same by its own "
+        'codes, say so in node.toml, under this data: values."repaid" = { "perhaps" = "..." }'
+    )
+    assert _refusal(path, numbers=["incom"]).startswith("FILE has no column incom; it has income, debt")
+    assert _refusal(path, label="town", classes=["Bern", "Zug"], numbers=["job"], categories={}).startswith(
+        "FILE: line 2: job is not a number: "
+    )
+    write(path, 1)
+    assert _refusal(path) == "FILE has 1 rows, too few to hold some out and share the rest"
+    path.write_text("income,debt,job,town,repaid\n1,2,a,b,\n")
+    assert _refusal(path) == "FILE: no row has a value of repaid"
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"numbers": [], "categories": {}}, "numbers and categories are missing: from which columns"),
+        ({"numbers": ["income", "Repaid"]}, "label, numbers and categories: repaid is there twice"),
+        ({"classes": ["1", "1.0"]}, "classes: 1 is there twice"),
+        ({"categories": {"job": ["a", "A"]}}, "categories.job: a is there twice"),
+        ({"categories": {"job": 1}}, "categories.job: must be a whole number >= 2"),
+        ({"class_weights": [1.0]}, "class_weights: must be 2 numbers, one for each class"),
+        ({"Hiden": [8]}, "task.options.Hiden: not a known key; did you mean hidden?"),
+        ({"classes": ["yes"]}, "classes: has 1 entries; at least 2 are needed"),
+        ({"classes": [*range(257)]}, "classes: has 257 entries; at most 256 are possible"),
+        ({"numbers": [f"n{n}" for n in range(2001)]}, "numbers: has 2001 entries; at most 2000 are possible"),
+        ({"categories": {"job": [*range(1001)]}}, "categories.job: has 1001 entries; at most 1000 are possible"),
+        ({"classes": "yes"}, "classes: must be a list, and is a text in quotes"),
+        ({"columns": {}}, "columns: not a known key; allowed are label, classes"),
+    ],
+)
+def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
+    with pytest.raises(OperatorError) as problem:
+        parse(OPTIONS | options)
+    assert str(problem.value).startswith("task.options")
+    assert said in str(problem.value)

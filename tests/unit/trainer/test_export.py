@@ -1,0 +1,98 @@
+"""An exported program answers as the network does, and holds no row and no path of the exporting machine."""
+
+import io
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+import appliance
+from appliance.common.errors import OperatorError
+from appliance.trainer.export import program_of
+from appliance.trainer.personalization.ensemble import PersonalizedModel
+from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
+from appliance.trainer.samples import Samples, Stored
+from appliance.trainer.shared_tensors import Network
+from appliance.trainer.tabular import boosting
+from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.task import RegressionTask, TabularTask
+from appliance.trainer.task import Task
+from tests.canary_search import found_in
+from tests.unit.trainer.test_any_model import Brought
+
+FEATURES = torch.from_numpy(np.random.default_rng(0).uniform(1000, 9000, (60, 4)).astype(np.float32))
+ROWS = Samples(FEATURES, (FEATURES[:, 0] > 5000).long())
+CELLS: list[float] = FEATURES.flatten().tolist()
+PATHS = [str(Path(file).parent) for file in (appliance.__file__, torch.__file__, __file__)]
+COLUMNS = {"label": "y", "numbers": ["a", "b", "c", "d"]}
+
+
+class Nested(nn.Module):
+    """Is exported with a graph inside its graph."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.frozen, self.head = nn.Linear(4, 4), nn.Linear(4, 3)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        with torch.no_grad():
+            inputs = self.frozen(inputs)
+        found: Tensor = self.head(inputs)
+        return found
+
+
+def classes() -> TabularTask:
+    return TabularTask(parse({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
+
+
+def exported(task: Task, own: PersonalizedModel | None = None) -> bytes:
+    return program_of(task, Network(task, 0).content(), {}, own=own)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        classes(),
+        RegressionTask(parse(COLUMNS), ROWS, ROWS, 0),
+        Brought(Nested, ROWS, held_out=ROWS),
+        Brought(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
+    ],
+    ids=["classes", "amounts", "plug-in", "dataset"],
+)
+def test_a_program_holds_no_row_and_no_path(task: Task) -> None:
+    content = exported(task)
+    assert found_in(content, [*CELLS, *PATHS]) == set()
+    expected = task.answers(Network(task, 0).module(FEATURES))
+    assert torch.allclose(torch.export.load(io.BytesIO(content)).module()(FEATURES), expected)
+
+
+def test_a_program_with_the_local_trees_holds_no_row_and_no_path() -> None:
+    pytest.importorskip("lightgbm")
+    task = classes()
+    grown = boosting.grow(task, seed=0, threads=1, heard=lambda: False)
+    assert grown is not None
+    assert (
+        found_in(exported(task, PersonalizedModel(grown, "trees", EnsembleWeights(0.5, [0.0, 0.0]))), [*CELLS, *PATHS])
+        == set()
+    )
+
+
+def test_the_search_finds_rows_and_paths_in_a_plain_export() -> None:
+    file = io.BytesIO()
+    torch.export.save(torch.export.export(Nested(), (FEATURES[:3].clone(),)), file)
+    assert found_in(file.getvalue(), [*CELLS, PATHS[-1]]) == {*CELLS[:12], PATHS[-1]}
+
+
+def test_a_task_that_computes_with_a_view_of_its_rows_is_not_exported() -> None:
+    first = FEATURES[0]
+    task = Brought(Nested, ROWS, inputs=lambda features: features - first)
+    with pytest.raises(OperatorError, match="uses a part of this site's rows"):
+        exported(task)
+
+
+def test_rows_in_bfloat16_are_exported() -> None:
+    rows = Samples(FEATURES.bfloat16(), ROWS.targets)
+    program = torch.export.load(io.BytesIO(exported(Brought(Nested, rows, held_out=rows, inputs=Tensor.float))))
+    assert program.module()(rows.features).shape == (60, 3)

@@ -1,0 +1,232 @@
+"""``p2pfl-node trainer``, a real process beside a node: it runs what this site has approved, and nothing else."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.aggregation.counts import Counts
+from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.ids import Digest
+from appliance.common.settings import Privacy, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.common.study import Study
+from appliance.config import template
+from appliance.config.cluster_init import ClusterPlan, create_cluster
+from appliance.config.config import load
+from appliance.site.work import WorkKind, WorkOrder, WorkResult
+from appliance.storage.evaluations import LocalEvaluation
+from appliance.trainer.approvals import Approvals
+from appliance.trainer.task_code import code_digest
+from tests.ports import free_ports
+from tests.process.cluster import cli
+from tests.process.waiting import pass_time, until
+from tests.unit.site.server import Node
+
+TASK = """
+import os
+import pathlib
+import torch
+from appliance.trainer.task import Samples, Task
+
+(pathlib.Path(__file__).parent / "imported").touch()
+
+class Line(Task):
+    name, classes = "line", 2
+
+    def network(self):
+        return torch.nn.Linear(1, 2)
+
+def make(data, options, cache):
+    rows = torch.linspace(-1, 1, 40).unsqueeze(1)
+    samples = Samples(rows, (rows[:, 0] > 0).long())
+    return Line(samples, samples)
+"""
+
+
+class Trainer:
+    """The trainer's process, and the node beside it, which asks for what the test says."""
+
+    def __init__(self, folder: Path) -> None:
+        [file] = create_cluster(folder / "cluster", ClusterPlan(nodes=1))
+        config = msgspec.structs.replace(load(file), studies=StudiesSettings(accept="ask", code=folder))
+        file.write_text(template.render(config))
+        (folder / "line_of_ours.py").write_text(TASK)
+        self.imported = folder / "imported"
+        self.approvals = Approvals(file.parent, "ask")
+        task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", folder))
+        self.study = Study("line", task=task, training=Training(epochs=20, batch_size=10, learning_rate=0.1))
+        self.node = Node(config.state)
+        self.log = folder / "log"
+        self.folder = config.state / "trainer"
+        self._command = [sys.executable, "-m", "appliance.cli.main", "trainer", "--config", str(file)]
+        self._round = 0
+
+    def start(self) -> subprocess.Popen[bytes]:
+        with self.log.open("wb") as log:
+            self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+        return self._process
+
+    def do(self, kind: WorkKind, base: Digest | None = None, study: Study | None = None) -> WorkResult:
+        self._round += 1
+        study = study or self.study
+        classes = 2 if study.privacy.epsilon is None else 0
+        done = self.node.finished(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
+        assert done is not None
+        return done
+
+    def keep(self, done: WorkResult) -> Digest:
+        """Let the node hold a model that was handed in."""
+        return self.node.models.put(self.node.updates.weights.need(done.digest, "what was handed in"))
+
+    @property
+    def child(self) -> int:
+        """The process that has a study now."""
+        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
+        return int(until(children.read_text, "the trainer has a process for the study"))
+
+
+@pytest.fixture
+def trainer(tmp_path: Path) -> Iterator[Trainer]:
+    trainer = Trainer(tmp_path)
+    with trainer.node, trainer.start() as process:
+        try:
+            yield trainer
+        finally:
+            process.kill()
+
+
+REFUSED = "this site has not approved the study line"
+
+
+def test_the_trainer_itself_refuses_a_study_that_its_operator_has_not_approved(trainer: Trainer) -> None:
+    """Whatever the node says: it may be in somebody else's hands (invariant 16)."""
+    with pytest.raises(OperatorError, match=REFUSED):
+        trainer.do("first")
+    assert not trainer.imported.exists(), "no code of the study ran"
+    trainer.approvals.add(trainer.study, "alice")
+    base = trainer.keep(trainer.do("first"))
+    assert trainer.imported.exists()
+    longer = msgspec.structs.replace(trainer.study, training=Training(epochs=10_000_000, batch_size=10))
+    with pytest.raises(OperatorError, match=REFUSED):
+        trainer.do("train", base, longer)
+    trainer.approvals.add(longer, "alice")
+    under_way = trainer.node.assign(WorkOrder("train", 100, base, longer))
+    until(lambda: under_way.share > 0, "it trains")
+    trainer.approvals.remove(longer)
+    with pytest.raises(OperatorError, match=REFUSED):
+        trainer.node.finished(under_way)
+
+
+def test_a_study_from_its_first_model_to_its_last_judgement_and_the_next_one(trainer: Trainer) -> None:
+    trainer.approvals.add(trainer.study, "alice")
+    first = trainer.do("first")
+    assert (first.task[:7], first.classes, first.samples) == ("line 1 ", 2, 0)
+    base = trainer.keep(first)
+    trained = trainer.do("train", base)
+    assert (trained.samples, Counts.parse(trained.counts, 2).cases) == (40, 40)
+    model = trainer.keep(trained)
+    judged = trainer.do("judge", model)
+    assert judged.samples == 40
+    assert Counts.parse(judged.counts, 2).right > Counts.parse(trained.counts, 2).right
+    child = trainer.child
+    # Another study begins with that model, and has a process of its own, which never held the first one's data.
+    other = msgspec.structs.replace(trainer.study, name="line2")
+    trainer.approvals.add(other, "alice")
+    assert trainer.keep(trainer.do("first", model, other)) == model
+    assert trainer.child != child
+
+
+def test_between_two_rounds_a_site_learns_for_itself_and_nobody_else_gets_any_of_it(trainer: Trainer) -> None:
+    study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=20))
+    trainer.approvals.add(study, "alice")
+    trainer.node.spare(studies={"line": study.digest})
+    base = trainer.keep(trainer.do("first", study=study))
+    trained = trainer.do("train", base, study)
+    judgement = until(
+        lambda: _gained(trainer.node), "the site has compared the base with a model of its own", within_s=120
+    )
+    assert judgement.gain is not None
+    assert judgement.gain.model == base
+    assert judgement.gain.alone is not None
+    assert judgement.answers[base] == judgement.gain.own
+    own = (trainer.folder / "own" / "line.safetensors").read_bytes()
+    numbers = own[-24:]  # weights and bias of a line
+    assert numbers not in trainer.node.updates.weights.need(trained.digest, "what was handed in")
+    state = trainer.folder.parent
+    assert [path.name for path in state.rglob("*") if path.is_file() and numbers in path.read_bytes()] == [
+        "line.safetensors"
+    ]
+
+
+def test_a_round_ends_while_the_site_would_train_alone_for_days(trainer: Trainer) -> None:
+    study = msgspec.structs.replace(
+        trainer.study, rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5)
+    )
+    trainer.approvals.add(study, "alice")
+    trainer.node.spare(studies={"line": study.digest})
+    base = trainer.keep(trainer.do("first", study=study))
+    learning = trainer.folder / "own" / "line.trying"
+    for _ in range(3):
+        assert trainer.do("train", base, study).samples == 40
+        until(learning.exists, "it trains alone")
+    child = trainer.child
+    until(lambda: _is_busy(child), "it goes on training alone")
+    trainer.approvals.remove(study)
+    until(lambda: not _is_busy(child), "it trains no more")
+
+
+def _gained(node: Node) -> LocalEvaluation | None:
+    found = node.judgements.get("line")
+    return found if found is not None and found.gain is not None else None
+
+
+def _is_busy(process: int) -> bool:
+    """Tell whether a process computes, perhaps in the time that others leave."""
+
+    def used() -> int:
+        return sum(map(int, Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()[11:13]))
+
+    before = used()
+    pass_time(0.5)
+    return used() > before + 1
+
+
+def test_a_study_with_a_privacy_budget_until_it_is_spent(trainer: Trainer) -> None:
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    trainer.approvals.add(limited, "alice")
+    first = trainer.do("first", study=limited)
+    assert (first.classes, first.metrics) == (0, ())
+    base = trainer.keep(first)
+    trained = trainer.do("train", base, limited)
+    assert 7 < trained.epsilon < 8
+    child = trainer.child
+    with pytest.raises(PrivacyError, match="all 1 rounds are trained"):
+        trainer.do("train", base, limited)
+    assert trainer.do("judge", trainer.keep(trained), limited).epsilon <= 8
+    assert trainer.child == child, "no process has ended for it"
+
+
+def test_a_missing_library_is_named_and_the_data_is_not_blamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    trainer = Trainer(tmp_path)
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    trainer.approvals.add(limited, "alice")
+    sentence = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
+    with trainer.node, trainer.start() as process:
+        try:
+            with pytest.raises(OperatorError, match=f"^{sentence}$"):
+                trainer.do("first", study=limited)
+        finally:
+            process.kill()
+    plan = ClusterPlan(
+        nodes=1, base_port=free_ports(10), rounds=limited.rounds, privacy=Privacy(epsilon=8.0, trusted_sites=True)
+    )
+    [file] = create_cluster(tmp_path / "checked", plan)
+    checked = subprocess.run(cli("check", "--config", file), capture_output=True, text=True, check=False)
+    assert checked.returncode == 1
+    assert sentence in checked.stderr
+    assert "this site's data" not in checked.stderr

@@ -1,0 +1,196 @@
+"""Connections between virtual nodes, as TCP and TLS make them: in order, and what gets lost holds up all behind it."""
+
+import asyncio
+import errno
+import os
+import ssl
+from collections import deque
+from contextvars import Context, copy_context
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from appliance.common.ids import NodeName
+from appliance.common.settings import Member
+from appliance.mesh.dialer import DIAL_WITHIN_S
+from appliance.mesh.relay import BufferedConnection
+from appliance.mesh.stream import UNHEARD_S
+from appliance.pki.identity import NodeIdentity
+
+if TYPE_CHECKING:
+    from tests.virtual.network import Network, VirtualMesh
+
+RESENT_AFTER_S = 0.2
+"""What was lost is sent again after so long (TCP_THIN_LINEAR_TIMEOUTS)."""
+
+
+class Wire(asyncio.Transport):
+    """One end of a connection.
+
+    Attributes:
+        other: the other end.
+        owner: whose end it is.
+        context: in which what comes is dealt with, so that it is known whose lines are whose.
+    """
+
+    other: "Wire"
+
+    def __init__(self, network: "Network", owner: NodeName, protocol: asyncio.Protocol, context: Context) -> None:
+        super().__init__()
+        self.owner, self.context = owner, context
+        self._network, self._protocol = network, protocol
+        self._arrives_at = self._used_at = network.loop.time()
+        self._stalled: deque[bytes] = deque()
+        self._stalled_at: float | None = None
+        self._ended = False
+
+    def prove(self, peer: NodeName, serial: int, kind: str) -> None:
+        """Say whose certificate the other side has shown, and what the connection is for."""
+        self._extra = {
+            "peercert": {"serialNumber": f"{serial:X}", "subjectAltName": (("DNS", peer),)},
+            "ssl_object": SimpleNamespace(selected_alpn_protocol=lambda: kind),
+        }
+
+    # --- asyncio.Transport -------------------------------------------------------------------------------------------
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = protocol  # type: ignore[assignment]
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        return self._protocol
+
+    def get_write_buffer_size(self) -> int:
+        return sum(map(len, self._stalled))
+
+    def is_closing(self) -> bool:
+        return self._ended
+
+    def pause_reading(self) -> None:
+        """Nothing here comes fast enough."""
+
+    def resume_reading(self) -> None:
+        """See above."""
+
+    def write(self, data: Any) -> None:
+        if self._ended:
+            return
+        network, way = self._network, (self.owner, self.other.owner)
+        if network.forgets_after_s and network.loop.time() > self._used_at + network.forgets_after_s:
+            network.forgotten.add(self)
+        self._used_at = self.other._used_at = network.loop.time()
+        at = self._used_at + network.delay(*way)
+        while network.chance(*way).random() < network.loss:
+            at += RESENT_AFTER_S
+        self._arrives_at = max(self._arrives_at + 1e-9, at)  # the loop keeps no order among equal times
+        network.loop.call_at(self._arrives_at, self._arrive, bytes(data))
+
+    def close(self) -> None:
+        self.abort()
+
+    def abort(self, *, is_dead: bool = False) -> None:
+        """End it; a dead node learns nothing of it, and its system tells the other side."""
+        if not self._ended:
+            if is_dead:
+                self._protocol = asyncio.Protocol()
+            self.end()
+            if self._is_open:
+                delay = self._network.delay(self.owner, self.other.owner)
+                self._network.loop.call_later(delay, self.other.end, ConnectionResetError("it hung up"))
+
+    def end(self, error: Exception | None = None) -> None:
+        """Tell the protocol that it is over, once."""
+        if not self._ended:
+            self._ended = True
+            self._network.wires.pop(self, None)
+            self._network.loop.call_soon(self._protocol.connection_lost, error, context=self.context)
+
+    # --- on the way --------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether packets and their acknowledgements get through."""
+        network, one, other = self._network, self.owner, self.other.owner
+        is_known = not {self, self.other} & network.forgotten
+        return is_known and network.reaches(one, other) and network.reaches(other, one)
+
+    def _arrive(self, data: bytes) -> None:
+        self._stalled.append(data)
+        if self._stalled_at is None:
+            self._deliver()
+
+    def _deliver(self) -> None:
+        """Hand over what has come, or try again for as long as TCP does."""
+        loop = self._network.loop
+        while self._stalled and self._is_open and not self._ended:
+            self._stalled_at = None
+            data = self._stalled.popleft()
+            if not self.other._ended:
+                self.other.context.run(self.other._protocol.data_received, data)
+        if self._stalled and not self._ended:
+            self._stalled_at = self._stalled_at or loop.time()
+            if loop.time() >= self._stalled_at + UNHEARD_S:
+                self.end(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+            else:
+                loop.call_later(RESENT_AFTER_S, self._deliver)
+
+
+class VirtualDialler:
+    """As ``appliance.mesh.dialer.TlsDialler``."""
+
+    def __init__(self, mesh: "VirtualMesh", network: "Network") -> None:
+        self._mesh, self._network = mesh, network
+
+    def set_identity(self, identity: NodeIdentity) -> None:
+        """The mesh has it."""
+
+    async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+        network, mesh = self._network, self._mesh
+        me = mesh.node
+        if not network.takes(me, peer):
+            await asyncio.sleep(DIAL_WITHIN_S)
+            raise TimeoutError
+        await asyncio.sleep(2 * (network.delay(me, peer) + network.delay(peer, me)))  # TCP's handshake and that of TLS
+        other = network.meshes.get(peer)
+        if other is None or network.meshes.get(me) is not mesh:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, f"[Errno {errno.ECONNREFUSED}]")
+        _check(mesh, other)
+        wire = Wire(network, me, protocol, copy_context())
+        theirs = Wire(network, peer, BufferedConnection(), other.context)
+        wire.other, theirs.other = theirs, wire
+        network.wires |= {wire: None, theirs: None}
+        wire.prove(peer, other.identity.serial, kind)
+        theirs.prove(me, mesh.identity.serial, kind)
+        other.context.run(other.accept, me, kind, theirs)
+        protocol.connection_made(wire)
+        return wire
+
+    async def within(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
+    ) -> asyncio.Transport:
+        """Each says its name, and is believed."""
+        assert isinstance(outer, Wire)
+        held = BufferedConnection()
+        outer.set_protocol(held)
+        held.connection_made(outer)
+        mine = msgspec.json.encode([self._mesh.node, kind])
+        outer.write(bytes([len(mine)]) + mine)
+        async with asyncio.timeout(DIAL_WITHIN_S):
+            (length,) = await held.take(1)
+            name, theirs = msgspec.json.decode(await held.take(length))
+        other = self._network.meshes.get(name)
+        if other is None or peer not in {None, name}:
+            raise ConnectionResetError("it hung up")
+        _check(self._mesh, other)
+        outer.prove(name, other.identity.serial, kind if peer else theirs)
+        held.hand_over(protocol)
+        return outer
+
+
+def _check(mesh: "VirtualMesh", other: "VirtualMesh") -> None:
+    if not mesh.trusts(other):
+        error = ssl.SSLCertVerificationError("certificate verify failed")
+        error.verify_message = "certificate has expired or is revoked"
+        raise error
+    if not other.trusts(mesh):
+        raise ssl.SSLError("SSLV3_ALERT_CERTIFICATE_EXPIRED")

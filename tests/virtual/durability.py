@@ -1,0 +1,87 @@
+"""What a node has told others to be durable here, compared with its disk at the moment of its death."""
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from appliance.common.ids import NodeName
+from appliance.node.node import RunningNode
+from appliance.raft import membership
+from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.log import Log
+from appliance.raft.messages import (
+    NOTHING,
+    AppendEntriesReply,
+    End,
+    LogPoint,
+    RaftMessage,
+    RequestVote,
+    RequestVoteReply,
+    SignedVote,
+)
+from appliance.storage.checksummed import Absent
+from appliance.storage.models import ModelStore, UpdateStore
+from appliance.storage.wal import ConsensusLog
+
+
+class Promises:
+    """Listens to one life of a node."""
+
+    def __init__(self, name: NodeName, node: RunningNode) -> None:
+        self._name = name
+        self._node = node
+        self._term = 0
+        self._vote: tuple[int, NodeName | None] = 0, None
+        self._appended = 0, 0
+        self._held: LogPoint = BEGINNING
+        self._sure: End = NOTHING
+        consensus = node._shells.consensus
+        send = consensus._send  # type: ignore[attr-defined]
+
+        def watched(messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
+            messages = list(messages)
+            for peer, message in messages:
+                self._hear(peer, message)
+            send(messages)
+
+        consensus._send = watched  # type: ignore[attr-defined]
+
+    def _hear(self, peer: NodeName, message: RaftMessage) -> None:
+        match message:
+            case RequestVote(term=term, trial=False):
+                self._vote = term, self._name
+            case RequestVoteReply(term=term, trial=False, granted=True):
+                self._vote = term, peer
+            case AppendEntriesReply(term=term, accepted=True, index=index):
+                self._appended = max(self._appended, (term, index))
+            case SignedVote(claim) if claim.kind == "held":
+                self._held = max(self._held, claim.mark, key=lambda mark: mark.end)
+            case SignedVote(claim):
+                self._sure = max(self._sure, claim.mark.end)
+
+    def check(self, state: Path) -> None:
+        """Compare what was promised with what is left. Raises AssertionError."""
+        core = self._node._core
+        missing = core.stored - ModelStore(state / "models").digests()
+        assert not missing, f"{self._name} said that it stores {missing}, and they are gone"
+        kept, found = core.participant._kept, UpdateStore(state / "update").get()
+        is_kept = kept is None or (not isinstance(found, Absent) and found.round >= kept.round)
+        assert is_kept, f"{self._name} finished an update for round {kept and kept.round}, and it is gone"
+        self._check_log(state / "consensus")
+
+    def _check_log(self, folder: Path) -> None:
+        copy = folder.with_name("consensus.looked-at")  # to open a log may mend it, which the node is to do itself
+        shutil.copytree(folder, copy)
+        with ConsensusLog(copy) as file:
+            vote, log = file.hard_state, Log(file.kept, file.hard_state.commit, membership.of([self._name]))
+        shutil.rmtree(copy)
+        (voted_in, candidate), (term, index) = self._vote, self._appended
+        assert vote.term >= max(voted_in, term), f"{self._name} went back to term {vote.term}"
+        is_same = vote.term > voted_in or vote.voted_for == candidate
+        assert is_same, f"{self._name} voted for {candidate} in term {voted_in}, and forgot it"
+        is_there = vote.term > term or log.last_index >= index
+        assert is_there, f"{self._name} had entries up to {index}, and has {log.last_index}"
+        is_there = log.last_term > self._held.term or log.leads_to(self._held)
+        assert is_there, f"{self._name} signed that it holds {self._held}, and holds {log.last_mark}"
+        proven = NOTHING if vote.proof is None else vote.proof.claim.mark.end
+        assert proven >= self._sure, f"{self._name} signed that it knows {self._sure} to be proven, and knows {proven}"

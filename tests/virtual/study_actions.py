@@ -1,0 +1,150 @@
+"""What operators may do with studies in a random history, and how all studies come to their end afterwards."""
+
+from collections.abc import Callable
+from random import Random
+
+import msgspec
+
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.study import Study
+from appliance.protocol.requests import SetStudyState
+from appliance.rounds.studies import StudyState
+from tests.virtual.cluster import TOY, Cluster
+from tests.virtual.faults import NOTHING, Deed
+from tests.virtual.operators import ask, begin, decide, start, toy_study
+
+ENDED_WITHIN_S = 300.0
+"""So many virtual seconds after peace all studies have ended that can. One whose task fails takes 15 of them, and again
+after each minute."""
+
+NAMES = "second", "third"
+"""Of the studies beside the one that a cluster begins with, which is called ``toy``."""
+
+
+def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
+    """Return two short studies. One may begin with the first one's model, or fail at so many sites that none closes."""
+    broken = msgspec.structs.replace(TOY, options={"odd": "raises", "at": list(range(1, nodes))})
+    tasks, initials = (TOY, TOY, TOY, broken), (None, None, None, "study:toy")
+    return tuple(
+        toy_study(
+            name,
+            random.randint(1, 3),
+            task=random.choice(tasks),
+            initial=random.choice(initials),
+            exchange=random.choice(("sealed", "sum")),
+        )
+        for name in NAMES
+    )
+
+
+def is_broken(study: Study) -> bool:
+    """Tell whether the study's task fails at most sites."""
+    return bool(study.task.options)
+
+
+def _somebody(cluster: Cluster, random: Random) -> NodeName | None:
+    return random.choice(sorted(cluster.up)) if cluster.up else None
+
+
+async def _start(cluster: Cluster, random: Random) -> str:
+    name, study = _somebody(cluster, random), random.choice(cluster.plans)
+    return NOTHING if name is None else begin(cluster, f"{name} starts {study.name}", start(cluster, name, study))
+
+
+async def _steer(cluster: Cluster, random: Random) -> str:
+    name, study = _somebody(cluster, random), random.choice(("toy", *NAMES))
+    to = random.choice(("pause", "resume", "resume", "stop", "delete"))
+    if name is None:
+        return NOTHING
+    request = msgspec.convert({"type": "Steer", "study": study, "to": to}, SetStudyState)
+    return begin(cluster, f"{name} asks to {to} {study}", ask(cluster, name, request))
+
+
+async def _decide(cluster: Cluster, random: Random) -> str:
+    name, study, approves = _somebody(cluster, random), random.choice(("toy", *NAMES)), random.random() < 0.7
+    if name is None:
+        return NOTHING
+    what = f"{name} {'approves' if approves else 'refuses'} {study}"
+    return begin(cluster, what, decide(cluster, name, study, approves=approves))
+
+
+STEERING: dict[str, Deed] = {"start a study": _start, "steer a study": _steer, "decide on a study": _decide}
+
+
+async def end_all(cluster: Cluster, random: Random) -> None:
+    """Have three studies, and wait until all have ended that enough sites approve; the others hold up nobody."""
+    await cluster.until(lambda: [node._core.is_member for node in cluster.up.values()] == [True] * len(cluster.configs))
+    for study in cluster.plans:
+        if study.name not in await _studies(cluster):
+            fresh = msgspec.structs.replace(study, initial=None)  # the first one may be deleted, or have no model
+            await _start_anew(cluster, random.choice(sorted(cluster.up)), fresh)
+    for name, state in (await _studies(cluster)).items():
+        await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
+        if state.state == "paused" and random.random() < 0.5:
+            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
+        cluster.note(f"{name} is {state.state}, and approved by {sorted(_approving(cluster, state))}")
+    await cluster.until(lambda: _all_decided(cluster))  # the sites that accept all studies, too
+    for name in [state.study.name for state in _able(cluster) if state.study.rounds.last is None]:
+        await _goes_on(cluster, name)
+        await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+    await cluster.until(lambda: not _able(cluster), ENDED_WITHIN_S)
+    await _end_with_a_sound_one(cluster, random)
+
+
+async def _start_anew(cluster: Cluster, name: NodeName, study: Study) -> None:
+    """Start a study where the former one of its name is known to be deleted: a node that is just up lags behind."""
+    await cluster.until(lambda: study.name not in cluster[name]._core.studies.by_name)
+    await start(cluster, name, study)
+
+
+async def _end_with_a_sound_one(cluster: Cluster, random: Random) -> None:
+    """Every site takes part in it, and then finds no fault in itself any more."""
+    for name, state in (await _studies(cluster)).items():
+        if state.state != "finished":
+            await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
+    await start(cluster, random.choice(sorted(cluster.up)), toy_study("last", None))
+    await _let_sites_decide(cluster, "last", lambda: True)
+    await cluster.until(lambda: not cluster.faults(), ENDED_WITHIN_S)
+
+
+async def _let_sites_decide(cluster: Cluster, study: StudyName, chance: Callable[[], bool]) -> None:
+    await cluster.until(lambda: all(study in node._core.studies.by_name for node in cluster.up.values()))
+    for name, config in cluster.configs.items():
+        if config.studies.accept == "ask":
+            await decide(cluster, name, study, approves=chance())
+
+
+async def _goes_on(cluster: Cluster, study: StudyName) -> None:
+    """Wait for two more rounds of a study that never ends by itself."""
+
+    def rounds() -> int:
+        return sum(model.study == study for model in cluster.lineage)
+
+    wanted = rounds() + 2
+    await cluster.until(lambda: rounds() >= wanted, ENDED_WITHIN_S)
+
+
+async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
+    return dict(cluster[await cluster.led()]._core.studies.by_name)
+
+
+def _all_decided(cluster: Cluster) -> bool:
+    """Return whether each site has approved or refused each open study."""
+    studies = None if cluster.leader is None else cluster[cluster.leader]._core.studies
+    return studies is not None and all(state.sites.keys() >= cluster.configs.keys() for state in studies.waiting())
+
+
+def _able(cluster: Cluster) -> list[StudyState]:
+    """Return the studies that have not ended, and could."""
+    if cluster.leader is None:
+        return []
+    core = cluster[cluster.leader]._core
+    return [
+        state
+        for state in core.studies.waiting()
+        if len(_approving(cluster, state)) >= core.needed_sites(state) and not is_broken(state.study)
+    ]
+
+
+def _approving(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
+    return state.approving(cluster.configs)

@@ -1,0 +1,96 @@
+"""What a member that lies can't do, on whole nodes (docs/security.md). test_hostile.py has what it does to the mesh."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds
+from appliance.consensus.driver import ConsensusDriver
+from appliance.pki.request_signing import sign
+from appliance.protocol.messages import ForwardedRequest
+from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
+from tests.virtual.cluster import Cluster, running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import ask
+
+
+def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
+    consensus = cluster[name]._shells.consensus
+    assert isinstance(consensus, ConsensusDriver)
+    consensus._raft._validate = lambda _: None  # a Byzantine leader does not validate its own entries
+    return consensus
+
+
+@on_virtual_time
+async def test_a_leader_that_only_keeps_in_touch_is_left(tmp_path: Path) -> None:
+    async with running(tmp_path, rounds=Rounds(interval_s=0.0, deadline_s=20.0)) as cluster:
+        await cluster.reaches(2)
+        idle = await cluster.led()
+        mesh = cluster.network.meshes[idle]
+        vars(mesh).update(send=lambda *_, **__: None, broadcast=lambda *_, **__: None)
+        await cluster.until(lambda: cluster.leader not in {None, idle}, within_s=120)
+        assert cluster.said(f"no round has ended under {idle} for too long")
+        cluster.kill(idle)
+        await cluster.advances(2)
+
+
+@pytest.mark.parametrize("data", [b"nobody can read this", msgspec.msgpack.encode({"type": "Steer"})])
+@on_virtual_time
+async def test_a_leader_that_proposes_what_nobody_can_read_is_left(tmp_path: Path, data: bytes) -> None:
+    async with running(tmp_path) as cluster:
+        await cluster.reaches(1)
+        liar = await cluster.led()
+        await consensus_of(cluster, liar).propose(data)
+        await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
+        cluster.kill(liar)
+        await cluster.advances(2)
+        assert len(cluster.up) == 4
+
+
+@on_virtual_time
+async def test_a_leader_can_ask_in_nobody_elses_name(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await cluster.reaches(1)
+        liar = await cluster.led()
+        victim = next(name for name in cluster.configs if name != liar)
+        core, shells = cluster[liar]._core, cluster[liar]._shells
+        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
+        forged = sign(demand, shells.credentials.identity, "p2pfl")
+        await consensus_of(cluster, liar).propose(msgspec.msgpack.encode(forged))
+        await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
+        await cluster.advances(2)
+        assert "toy" in core.studies.by_name
+
+
+@on_virtual_time
+async def test_nobody_removes_a_member_alone(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await cluster.reaches(1)
+        liar = await cluster.led()
+        victim = next(name for name in cluster.configs if name != liar)
+        await ask(cluster, liar, RemoveMember(victim))
+        assert victim in cluster[liar].members().voters
+        await consensus_of(cluster, liar).remove(victim)  # it changes the members all the same
+        await cluster.run(10)
+        others = [cluster[name] for name in cluster.up if name != liar]
+        assert all(victim in node.members().voters for node in others)
+        cluster.kill(liar)
+        await cluster.advances(2)
+
+
+@on_virtual_time
+async def test_a_member_asks_only_for_itself(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        liar, victim = [name for name in cluster.configs if name != leader][:2]
+        shells = cluster[liar]._shells
+        demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
+        shells.mesh.send(leader, ForwardedRequest(bytes(16), sign(demand, shells.credentials.identity, "p2pfl")))
+        await cluster.run(2)
+        assert "toy" in cluster[leader]._core.studies.by_name
+        with pytest.raises(OperatorError, match="node9 is not a member"):
+            await ask(cluster, liar, RemoveMember("node9"))

@@ -1,0 +1,198 @@
+"""State that is damaged or can't be written: said, never hidden, and never a lost global model."""
+
+import asyncio
+import errno
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from appliance.common.errors import DiskFullError, OperatorError
+from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds
+from tests.virtual.cluster import Cluster, running
+from tests.virtual.loop import on_virtual_time
+
+PATIENT = Rounds(interval_s=0, deadline_s=600)
+"""Whatever waits for its deadline fails the test."""
+
+
+async def end_of(cluster: Cluster, name: NodeName) -> str:
+    """Return the sentence with which a node ends by itself."""
+    life = cluster.lives.pop(name)
+    assert life.task is not None
+    with pytest.raises(OperatorError) as raised:
+        await asyncio.wait_for(life.task, 60)
+    cluster.network.silence(name)
+    return str(raised.value)
+
+
+def flip(file: Path, place: int) -> bytes:
+    """Change one byte; return what is in the file then."""
+    content = bytearray(file.read_bytes())
+    content[place] ^= 0xFF
+    file.write_bytes(content)
+    return bytes(content)
+
+
+@on_virtual_time
+async def test_a_consensus_log_damaged_in_the_middle_is_refused(tmp_path: Path) -> None:
+    """What follows the damage was promised to others: to go on without it could elect a node that lacks a commit."""
+    async with running(tmp_path, nodes=1) as cluster:
+        await cluster.reaches(2)
+        await cluster.stop("node0")
+        file = cluster.states["node0"] / "consensus" / "log"
+        content = flip(file, file.stat().st_size // 2)
+        cluster.start("node0")
+        said = await end_of(cluster, "node0")
+        assert said.startswith(f"{file} is damaged at byte ")
+        assert "remove this node from the cluster (p2pfl-node member remove, on another one), empty its" in said
+        assert file.read_bytes() == content
+
+
+@on_virtual_time
+async def test_a_torn_tail_of_the_consensus_log_is_dropped(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=1) as cluster:
+        await cluster.reaches(2)
+        await cluster.stop("node0")
+        file = cluster.states["node0"] / "consensus" / "log"
+        whole = file.read_bytes()
+        file.write_bytes(whole + whole[:37])
+        cluster.start("node0")
+        await cluster.advances(2)
+
+
+@on_virtual_time
+async def test_damaged_models_are_fetched_again(tmp_path: Path) -> None:
+    """The leader's and a follower's bytes of the newest model: one sound copy serves them all (invariant 3)."""
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=30, deadline_s=600)) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        follower = next(name for name in cluster.configs if name != leader)
+        await cluster.run(10)  # the next round has not begun
+        cluster.files_are_damaged()
+        for name in (leader, follower):
+            for file in (cluster.states[name] / "models").glob("*.safetensors"):
+                flip(file, -1)
+        await cluster.advances(1, within_s=60)
+        for name in (leader, follower):
+            assert cluster.said("did not hold what its name says, and was removed", name)
+        await cluster.until(lambda: cluster.lineage[-1].updates == 3)
+        await cluster.until(lambda: not cluster.faults())
+
+
+@on_virtual_time
+async def test_a_damaged_model_on_the_only_node(tmp_path: Path) -> None:
+    """A cluster of one has nobody to ask: it says what is missing, and waits."""
+    async with running(tmp_path, nodes=1) as cluster:
+        await cluster.reaches(2)
+        await cluster.stop("node0")
+        for file in (cluster.states["node0"] / "models").glob("*.safetensors"):
+            file.write_bytes(b"damaged")
+        cluster.files_are_damaged()
+        cluster.start("node0")
+        await cluster.until(lambda: cluster.said("did not hold what its name says"))
+        await cluster.until(cluster.faults)
+
+
+@on_virtual_time
+async def test_a_damaged_kept_update_is_said_and_trained_again(tmp_path: Path) -> None:
+    def training_s(random: Random, name: NodeName) -> float:
+        return 30.0 if name == "node0" else random.uniform(0.2, 0.5)
+
+    async with running(tmp_path, nodes=3, training_s=training_s, rounds=PATIENT) as cluster:
+        kept = {name: cluster.states[name] / "update" / "update" for name in ("node1", "node2")}
+        await cluster.until(lambda: all(file.exists() for file in kept.values()))
+        name = next(name for name in kept if name != cluster.leader)
+        cluster.kill(name)
+        file = cluster.states[name] / "update" / "update"
+        file.write_bytes(file.read_bytes()[:-9])
+        trained = len(cluster.said("training for round", name))
+        cluster.files_are_damaged()
+        cluster.start(name)
+        await cluster.until(lambda: len(cluster.said("training for round", name)) > trained)
+        assert cluster.said(f"{file} is damaged; it is kept as update.unreadable", name)
+        await cluster.advances(1)
+
+
+@pytest.mark.parametrize("whose", ["a follower's", "the leader's"])
+@on_virtual_time
+async def test_a_disk_that_takes_no_more_models(tmp_path: Path, whose: str) -> None:
+    """A follower says so, and the others go on. A leader hands over, and another commits the round."""
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=0, deadline_s=3)) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        name = leader if whose == "the leader's" else next(name for name in cluster.configs if name != leader)
+        shells = cluster[name]._shells
+
+        def refuse(*_: object) -> None:
+            raise DiskFullError(f"can't write in {cluster.states[name]}: no space left")
+
+        put, keep = shells.models.put, shells.participant_work._updates.keep
+        shells.models.put = shells.participant_work._updates.keep = refuse  # type: ignore[assignment, method-assign]
+        await cluster.until(lambda: str(cluster.states[name]) in str(cluster.faults().get(name)))
+        if name == leader:
+            await cluster.until(lambda: cluster.leader not in {None, name})
+        await cluster.advances(2, *cluster.configs.keys() - {name})
+
+        shells.models.put, shells.participant_work._updates.keep = put, keep  # type: ignore[method-assign]
+        await cluster.until(lambda: cluster.lineage[-1].updates == 3)
+        await cluster.until(lambda: not cluster.faults())
+
+
+@on_virtual_time
+async def test_a_full_disk_is_waited_for(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        cluster.full.add(leader)
+        await cluster.until(lambda: cluster.said("this node waits for space", leader))
+        await cluster.advances(2, *cluster.configs.keys() - {leader})
+        cluster.full.clear()
+        await cluster.until(lambda: cluster.said("there is space on the disk again", leader))
+        await cluster.advances(2)
+        assert not cluster.faults()
+
+
+@on_virtual_time
+async def test_a_consensus_log_that_can_not_be_written_ends_the_node_with_a_sentence(tmp_path: Path) -> None:
+    """Nothing may be promised that is not durable: the node ends, and says why; started again, it goes on."""
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=0, deadline_s=3)) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        name = next(name for name in cluster.configs if name != leader)
+
+        def broken() -> None:
+            raise OSError(errno.EIO, "Input/output error")
+
+        cluster.lives[name].disk.write = broken  # type: ignore[method-assign]
+        said = await end_of(cluster, name)
+        assert said.startswith(f"can't write {cluster.states[name] / 'consensus' / 'log'}: ")
+        await cluster.advances(1)
+        cluster.start(name)
+        await cluster.advances(1)
+
+
+@on_virtual_time
+async def test_a_node_whose_state_was_set_back_is_noticed_by_all_others_and_filled_again(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3) as cluster:
+        await cluster.reaches(1)
+        leader = await cluster.led()
+        name = next(name for name in cluster.configs if name != leader)
+        cluster.kill(name)
+        backup = cluster.copy(name)
+        cluster.start(name)
+        await cluster.advances(5)
+        cluster.kill(name)
+        cluster.states[name] = backup
+        cluster.files_are_damaged()
+        cluster.start(name)
+        await cluster.until(
+            lambda: (
+                {line.node for line in cluster.said(f"log of {name}: it went back from entry")}
+                == {*cluster.configs} - {name}
+            )
+        )
+        await cluster.until(lambda: not cluster.faults())
+        cluster.kill(await cluster.led())
+        await cluster.advances(1)

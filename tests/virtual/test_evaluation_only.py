@@ -1,0 +1,110 @@
+"""Studies that train nothing: all sites say how good a finished model is on their rows."""
+
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import pytest
+
+from appliance.common.ids import NodeName
+from appliance.common.settings import Rounds
+from appliance.common.study import Study
+from tests.virtual.cluster import Cluster, running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import ask_first, decide, start, toy_study
+from tests.virtual.test_studies import SHORT, ends, lineage
+
+Exchange = Literal["sealed", "sum"]
+DEADLINE_S = 60.0
+both_exchanges = pytest.mark.parametrize("exchange", ["sealed", "sum"])
+
+
+def judging(exchange: Exchange) -> Study:
+    """Return a study that judges the best model of ``toy``."""
+    study = toy_study("judged", initial="study:toy", exchange=exchange)
+    return msgspec.structs.replace(study, rounds=Rounds(last=0, interval_s=0.0, deadline_s=DEADLINE_S))
+
+
+def check(cluster: Cluster, absent: dict[NodeName, str], without: str = "") -> None:
+    """Every node knows how good the model is on the rows of all sites but these; nobody has changed it."""
+    first, tally = lineage(cluster, "judged")
+    best = next(iter(cluster.up.values()))._core.studies.by_name["toy"].lineage.best
+    assert best is not None
+    assert first.digest == tally.digest == best[0].digest
+    assert tally.is_tally
+    assert (tally.updates, tally.absent) == (len(cluster.configs) - len(absent), absent)
+    for node in cluster.up.values():
+        found, status = node._core.studies.by_name["judged"], node.status()
+        assert (found.state, found.why) == ("finished", f"it has judged its model{without}")
+        assert status.judged is not None
+        assert status.judged.metrics == tally.judged == node.lineage(1, "judged")[0].metrics
+        here = status.here
+        assert (here is None) is (node._core.node in absent)
+    assert not cluster.faults()
+
+
+@both_exchanges
+@on_virtual_time
+async def test_all_sites_judge_a_finished_model(tmp_path: Path, exchange: Exchange) -> None:
+    async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
+        await ends(cluster, "toy")
+        await start(cluster, "node1", judging(exchange))
+        began = cluster.loop.time()
+        await ends(cluster, "judged")
+        assert cluster.loop.time() - began < 15
+        check(cluster, {})
+
+
+@both_exchanges
+@on_virtual_time
+async def test_the_leader_dies_in_the_middle_and_judges_once_it_is_back(tmp_path: Path, exchange: Exchange) -> None:
+    async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
+        await ends(cluster, "toy")
+        await start(cluster, "node1", judging(exchange))
+        await cluster.until(lambda: is_open(cluster))
+        leader = await cluster.led()
+        cluster.kill(leader)
+        await cluster.run(DEADLINE_S / 3)
+        assert len(lineage(cluster, "judged")) == 1, "there is no later round for it"
+        cluster.start(leader)
+        await ends(cluster, "judged")
+        check(cluster, {})
+
+
+@both_exchanges
+@on_virtual_time
+async def test_a_site_that_stays_down_is_named_after_the_deadline(tmp_path: Path, exchange: Exchange) -> None:
+    async with running(tmp_path, nodes=4, rounds=SHORT) as cluster:
+        await ends(cluster, "toy")
+        cluster.kill("node3")
+        await start(cluster, "node1", judging(exchange))
+        began = cluster.loop.time()
+        await cluster.run(DEADLINE_S / 2)
+        waits = [wait.reason for wait in cluster[await cluster.led()].status().waiting if wait.who == "aggregator"]
+        assert "3 of 4 have judged the model, not yet node3" in waits[0]
+        await ends(cluster, "judged")
+        assert cluster.loop.time() - began < DEADLINE_S + 15
+        check(cluster, {"node3": "down"}, " at 3 of 4 sites, not at node3 (down)")
+
+
+@on_virtual_time
+async def test_it_waits_for_a_site_that_has_yet_to_decide_and_for_none_that_refuses(tmp_path: Path) -> None:
+    async with running(tmp_path, rounds=SHORT, start=False) as cluster:
+        ask_first(cluster, "node3", "node4")
+        cluster.start()
+        await ends(cluster, "toy")
+        await start(cluster, "node1", judging("sealed"))
+        began = cluster.loop.time()
+        await cluster.run(DEADLINE_S / 3)
+        assert len(lineage(cluster, "judged")) == 1
+        await decide(cluster, "node3", "judged", approves=False)
+        await decide(cluster, "node4", "judged", approves=True)
+        await ends(cluster, "judged")
+        assert cluster.loop.time() - began < DEADLINE_S / 2
+        check(cluster, {"node3": "approval"}, " at 4 of 5 sites, not at node3 (it has refused the study)")
+
+
+def is_open(cluster: Cluster) -> bool:
+    """Tell whether a node has heard of the round in which the model is judged."""
+    openings = [node._core.participant.opening for node in cluster.up.values()]
+    return any(opening is not None and opening.study == "judged" for opening in openings)

@@ -1,0 +1,34 @@
+"""A server optimizer's state is in the global model's bytes: the next leader goes on from it."""
+
+import itertools
+from pathlib import Path
+
+import safetensors.numpy
+
+from appliance.common.settings import Aggregation, Models, Training
+from tests.virtual.cluster import running
+from tests.virtual.loop import on_virtual_time
+
+SECOND = "aggregation.second/"
+
+
+@on_virtual_time
+async def test_the_next_leader_goes_on_from_the_state(tmp_path: Path) -> None:
+    async with running(
+        tmp_path, nodes=3, aggregation=Aggregation("fedadam"), training=Training(learning_rate=0.1), start=False
+    ) as cluster:
+        cluster.change(cluster.configs, models=Models(keep=1000))
+        cluster.start()
+        await cluster.reaches(3)
+        former = await cluster.led()
+        cluster.kill(former)
+        await cluster.advances(2)
+        pairs = [pair for pair in itertools.pairwise(cluster.lineage) if pair[0].term < pair[1].term]
+        node = next(iter(cluster.up.values()))
+        before, after = [safetensors.numpy.load((await node.model_of(model.digest))[1]) for model in pairs[-1]]
+        names = [name for name in before if name.startswith(SECOND)]
+        assert len(names) == len(before) / 3
+        assert any((before[name] > 2e-6).any() for name in names), "far from its beginning, 1e-6"
+        for name in names:
+            # FedAdam: v = 0.99 v + 0.01 d^2. Begun anew, it would be far below where the last steps were large.
+            assert (after[name] >= 0.99 * before[name] * (1 - 1e-6)).all()

@@ -1,0 +1,106 @@
+"""Sites that open no port take part and lead; and firewalls that forget connections, or end them all at once."""
+
+from pathlib import Path
+
+import pytest
+
+from appliance.common.ids import NodeName
+from tests.virtual.cluster import Cluster, running
+from tests.virtual.loop import on_virtual_time
+
+
+def ways(cluster: Cluster, name: NodeName) -> dict[NodeName, str]:
+    """Return how a node reaches its peers."""
+    return cluster[name].status().network.ways
+
+
+def term(cluster: Cluster) -> int:
+    return max(node.status().term for node in cluster.up.values())
+
+
+@on_virtual_time
+async def test_a_closed_site_takes_part_and_leads(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        cluster.network.closed = frozenset({"node2"})
+        cluster.start()
+        await cluster.reaches(2)
+        await cluster.until(lambda: ways(cluster, "node0") == {"node1": "direct", "node2": "it dials us"})
+        assert ways(cluster, "node2") == {"node0": "direct", "node1": "direct"}
+        while await cluster.led() != "node2":
+            leader, before = await cluster.led(), term(cluster)
+            cluster[leader].resign()
+            await cluster.until(lambda before=before: cluster.leader and term(cluster) > before)  # type: ignore[misc]
+        await cluster.advances(2)
+        assert cluster.lineage[-1].updates == 3
+
+
+@on_virtual_time
+async def test_closed_sites_meet_through_a_member_that_dies_in_the_middle_of_a_round(tmp_path: Path) -> None:
+    """Nobody trains twice: the invariants see to that."""
+    async with running(tmp_path, start=False) as cluster:
+        cluster.network.closed = closed = frozenset({"node2", "node3", "node4"})
+        cluster.start()
+        await cluster.until(lambda: len(cluster.up) == 5 and "through" in ways(cluster, "node2").get("node3", ""))
+        await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 5)
+        for third in ("node0", "node1"):
+            await cluster.until(lambda: any(node._core.participant.opening for node in cluster.up.values()))
+            cluster.kill(third)
+            other = "node1" if third == "node0" else "node0"
+            await cluster.advances(2)
+            assert cluster.lineage[-1].updates == 4
+            for name in closed:
+                assert {ways(cluster, name)[peer] for peer in closed - {name}} == {f"through {other}"}
+            cluster.start(third)
+            await cluster.until(lambda: cluster.lineage[-1].updates == 5)
+
+
+@on_virtual_time
+async def test_where_nobody_can_be_dialled_each_node_says_so(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        cluster.network.closed = frozenset(cluster.configs)
+        cluster.start()
+        await cluster.run(20)
+        assert cluster.leader is None
+        assert set(ways(cluster, "node0").values()) == {"connection timed out"}
+        cluster.network.closed = frozenset({"node1", "node2"})
+        await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 3)
+
+
+@pytest.mark.parametrize("nodes", [3, 5, 7])
+@on_virtual_time
+async def test_a_dead_leader_is_replaced_at_once_by_one_election(tmp_path: Path, nodes: int) -> None:
+    async with running(tmp_path, nodes=nodes) as cluster:
+        await cluster.reaches(1)
+        for _ in range(5):
+            await cluster.until(lambda: len(cluster.up) == nodes)
+            await cluster.run(3)
+            dead, before, at = await cluster.led(), term(cluster), cluster.loop.time()
+            cluster.kill(dead)
+            await cluster.until(lambda dead=dead: cluster.leader not in {None, dead}, within_s=1)  # type: ignore[misc]
+            assert cluster.loop.time() - at <= 0.3
+            assert term(cluster) == before + 1
+            cluster.start(dead)
+
+
+@on_virtual_time
+async def test_a_firewall_that_ends_all_connections_at_once_causes_no_election(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await cluster.reaches(1)
+        before = term(cluster)
+        for _ in range(5):
+            await cluster.run(6)
+            cluster.network.hang_up()
+        await cluster.advances(2)
+        assert term(cluster) == before
+        assert cluster.lineage[-1].updates == 5
+
+
+@on_virtual_time
+async def test_a_firewall_that_forgets_idle_connections_forgets_none(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3) as cluster:
+        cluster.network.forgets_after_s = 3.0
+        await cluster.reaches(1)
+        before = term(cluster)
+        await cluster.run(60)
+        assert not cluster.network.forgotten
+        assert term(cluster) == before

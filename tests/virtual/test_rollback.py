@@ -1,0 +1,113 @@
+"""Going back to an earlier model, and the guard that does so by itself."""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import digest_of
+from appliance.common.settings import Models, Rounds, Training
+from appliance.protocol.requests import RollBack
+from tests.legacy_entries import parts_of
+from tests.virtual.cluster import WIDE_TOY, Cluster, running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import ask
+from tests.virtual.trainer import VirtualTrainer
+
+
+@on_virtual_time
+async def test_the_cluster_goes_back_to_an_earlier_model(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        cluster.change(cluster.configs, models=Models(keep=1000))
+        cluster.start()
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        follower = next(name for name in cluster.configs if name != leader)
+        for name in (leader, follower):
+            with pytest.raises(OperatorError, match="version 1000000 is not in the lineage"):
+                await ask(cluster, name, RollBack(1_000_000))
+        await ask(cluster, follower, RollBack(1))
+        await cluster.until(lambda: any(model.rolled_back_to == 1 for model in cluster.lineage))
+        await cluster.advances(2)
+        [back] = [model for model in cluster.lineage if model.rolled_back_to is not None]
+        after = cluster.lineage[back.version + 1]
+        assert back.digest == cluster.lineage[1].digest
+        assert (after.base, after.updates) == (back.digest, 3)
+        assert all(cluster.holds(name, back) for name in cluster.configs)
+        assert cluster.said(
+            f"round {back.round}: version {back.version} has the bytes of version 1 again: an operator asked for it",
+            follower,
+        )
+
+        # It is in what a node reads when it starts again, and what every node can give away.
+        await cluster.stop(follower)
+        cluster.start(follower)
+        await cluster.reaches(back.version, follower)
+        digest, content = await cluster[follower].model_of(str(back.version))
+        assert digest == back.digest == digest_of(content)
+
+
+@on_virtual_time
+async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(tmp_path: Path) -> None:
+    """It wrote long entries in parts. Its log ends with the first of them, and goes on."""
+    async with running(tmp_path, nodes=3, compact_after=6) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        consensus = cluster[leader]._shells.consensus
+        first, second, *_ = parts_of(cluster.lineage[-1], 150)
+        consensus._raft._validate = lambda _: None  # version 0.1 had no validator
+        assert await consensus.propose(msgspec.msgpack.encode(first)) is not None
+        cluster.kill(leader)
+        cluster.start(leader)
+        await cluster.advances(2)
+        successor = cluster[await cluster.led()]._shells.consensus
+        successor._raft._validate = lambda _: None
+        assert await successor.propose(msgspec.msgpack.encode(second)) is not None
+        await cluster.advances(2)
+        assert not cluster.faults()
+
+
+def learn_at(cluster: Cluster, rate: float) -> None:
+    """Have all trainers go wrong at once, or right again: no study can say so."""
+    for node in cluster.up.values():
+        site = node._shells.trainer
+        assert isinstance(site, VirtualTrainer)
+        assert site._present is not None
+        trainer = site._present[1].trainer
+        trainer._settings = msgspec.structs.replace(trainer._settings, learning_rate=rate)
+
+
+@on_virtual_time
+async def test_the_cluster_goes_back_from_a_model_that_an_absurd_learning_rate_ruined(tmp_path: Path) -> None:
+    """As in the paper, where the average fell to 71 % at a learning rate of 1e-2, and rounds went on from there."""
+    good, absurd = 0.02, -1.0  # with a large positive rate, this task can stay accurate by chance
+    rounds, training = Rounds(interval_s=3.5), Training(learning_rate=good)  # so the rate changes between rounds
+    async with running(tmp_path, nodes=3, seed=6, task=WIDE_TOY, training=training, rounds=rounds) as cluster:
+        await cluster.until(lambda: _accuracy(cluster) > 0.85)
+        learn_at(cluster, absurd)
+        await cluster.until(lambda: cluster.lineage[-1].rolled_back_to is not None)
+        learn_at(cluster, good)
+        entry = cluster.lineage[-1]
+        assert entry.rolled_back_to is not None
+        best = cluster.lineage[entry.rolled_back_to]
+        assert entry.judged is not None
+        assert entry.judged.accuracy < 0.8
+        assert (entry.digest, entry.updates) == (best.digest, 0)
+        assert re.match(r"accuracy went from 0\.\d+ \(version \d+\) to ", entry.because)
+        assert cluster.said(f"version {entry.version} has the bytes of version {best.version} again: accuracy went")
+        await cluster.advances(2)
+        assert cluster.lineage[entry.version + 1].base == best.digest
+        assert _accuracy(cluster) > 0.8
+        # What was made and dropped does not pile up on anybody's disk.
+        known = {model.digest for model in cluster.lineage}
+        assert all(len(node._core.stored - known) <= 1 for node in cluster.up.values()), (
+            "only the one under way is extra"
+        )
+
+
+def _accuracy(cluster: Cluster) -> float:
+    """Return the accuracy of the newest judged model."""
+    judged = [model.judged.accuracy for model in cluster.lineage if model.judged is not None]
+    return judged[-1] if judged else 0.0

@@ -1,0 +1,325 @@
+"""Whole nodes whose updates are summed while they are locked (``appliance.exchange.secagg``)."""
+
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+
+from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.wide_integers import Digits
+from appliance.common.ids import Digest, Monotonic, NodeName, Round, Term
+from appliance.common.model_metadata import Metrics
+from appliance.common.settings import Aggregation, Consensus, Data, Privacy, Rounds
+from appliance.exchange.secagg import jobs as work
+from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
+from appliance.protocol.messages import MeshMessage
+from appliance.protocol.requests import RollBack
+from appliance.protocol.secagg_messages import AdvertiseKeys, MaskedUpdate, SeedShare
+from appliance.rounds.actions import AggregatorAction
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
+from appliance.rounds.plan import RoundPlan
+from appliance.storage.checksummed import Absent
+from tests.virtual.cluster import TOY, Cluster, running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.network import VirtualMesh
+from tests.virtual.operators import ask
+from tests.virtual.toy import make
+
+SUM = Privacy(exchange="sum")
+
+
+def help_no_more(cluster: Cluster, *names: NodeName) -> None:
+    """Have these nodes send nothing that opens a sum."""
+    for name in names:
+        vars(cluster[name]._conductor._sums)["_help_to_open"] = lambda *_: None
+
+
+def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
+    """Return a method that helps to open sums, but nobody does any more once ``is_over`` is true."""
+    helps = SecAggParticipantHandler._help_to_open
+
+    def help_to_open(self: SecAggParticipantHandler, *what: Any) -> None:
+        if not is_over():
+            helps(self, *what)
+
+    return help_to_open
+
+
+@on_virtual_time
+async def test_rounds_are_committed_and_the_lineage_names_their_sums(tmp_path: Path) -> None:
+    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, last=3)) as cluster:
+        await cluster.reaches(5)
+        assert [model.updates for model in cluster.lineage] == [0, 5, 5, 5, 5, 5]
+        assert len({model.roster for model in cluster.lineage[1:]}) == 5
+        assert cluster.lineage[-1].is_tally
+        assert all(model.judged for model in cluster.lineage[3:])
+        # Site number i has 8 * 2**i training samples; the first round tells how many they are together.
+        assert {model.samples for model in cluster.lineage[1:]} == {8 + 16 + 32 + 64 + 128}
+        assert not cluster.faults()
+
+
+@on_virtual_time
+async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_path: Path) -> None:
+    """From the commit of the locked sum on, any four can open it."""
+    async with running(tmp_path, privacy=SUM) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        node = cluster[leader]
+        victim = next(name for name in cluster.configs if name != leader)
+        help_no_more(cluster, victim)
+        await cluster.until(lambda: node._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        round_, now = node._core.studies.next_round, cluster.loop.time()
+        cluster.kill(victim)
+        await cluster.reaches(round_, within_s=3.0)
+        assert cluster.loop.time() - now < 3.0
+        assert cluster.lineage[round_].updates == 5
+
+
+@pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedUpdate])
+@on_virtual_time
+async def test_one_of_five_dies_while_masks_are_made(tmp_path: Path, last: type[MeshMessage]) -> None:
+    """Instead of sending its first message of this kind. The others mask anew without it. Nobody trains again."""
+    async with running(tmp_path, privacy=SUM) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        victim = next(name for name in cluster.configs if name != leader)
+        mesh, send = cluster[victim]._shells.mesh, VirtualMesh.send
+
+        def sent(self: VirtualMesh, peer: NodeName, message: MeshMessage, *others: Callable[[], None]) -> None:
+            if self is not mesh or not isinstance(message, last):
+                send(self, peer, message, *others)
+            elif victim in cluster.up:
+                cluster.kill(victim)
+
+        round_, now = cluster[leader]._core.studies.next_round, cluster.loop.time()
+        with mock.patch.object(VirtualMesh, "send", sent):
+            await cluster.reaches(round_, leader, within_s=5.0)
+        assert victim not in cluster.up
+        assert cluster.loop.time() - now < 5.0
+        assert cluster.lineage[round_].updates == 4
+
+
+@on_virtual_time
+async def test_the_next_leader_opens_what_was_committed(tmp_path: Path) -> None:
+    async with running(tmp_path, privacy=SUM, consensus=Consensus(heartbeat_interval_s=0.15)) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        locked = cluster[leader]._core.studies.locked
+        assert locked is not None
+        cluster.kill(leader)
+        await cluster.reaches(locked.round)
+        model = cluster.lineage[locked.round]
+        assert (model.updates, model.roster) == (5, locked.roster)
+        assert model.leader != leader
+
+
+@on_virtual_time
+async def test_with_too_few_holders_the_round_ends_with_its_base(tmp_path: Path) -> None:
+    """If more may work together than consensus bears liars, four of five must help."""
+    privacy, rounds = Privacy("sum", colluding=2), Rounds(interval_s=0.0, deadline_s=10.0)
+    async with running(tmp_path, privacy=privacy, rounds=rounds) as cluster:
+        await cluster.reaches(3)
+        leader = await cluster.led()
+        help_no_more(cluster, *[name for name in cluster.configs if name != leader][:2])
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        round_ = cluster[leader]._core.studies.next_round
+        await cluster.reaches(round_)
+        back = cluster.lineage[round_]
+        assert (back.updates, back.digest) == (0, cluster.lineage[round_ - 1].digest)
+        assert "too few members could help to open the sum" in back.because
+
+
+@on_virtual_time
+async def test_what_is_committed_is_opened_though_others_are_missing_by_then(tmp_path: Path) -> None:
+    """Four of five hold its locks. One of them dies, and the fifth comes back: that is a quorum, and three can help."""
+    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        first, second, *others = (name for name in cluster.configs if name != leader)
+        cluster.kill(first)
+        await cluster.advances(1)
+        help_no_more(cluster, leader, second, *others)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        round_ = cluster[leader]._core.studies.next_round
+        cluster.kill(second)
+        cluster.start(first)
+        for name in (leader, *others):
+            del vars(cluster[name]._conductor._sums)["_help_to_open"]
+        await cluster.reaches(round_, within_s=20.0)
+        assert cluster.lineage[round_].updates == 4
+
+
+@on_virtual_time
+async def test_no_two_sums_on_one_model_have_the_updates_of_other_sites(tmp_path: Path) -> None:
+    """Their difference would be what a single site counts. The study waits for it until the deadline, and goes on."""
+    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
+        await cluster.reaches(4)
+        leader = await cluster.led()
+        missing = next(name for name in cluster.configs if name != leader)
+        cluster.kill(missing)
+        await cluster.advances(2)
+        await ask(cluster, leader, RollBack(3))
+        rolled_back = len(cluster.lineage) - 1
+        await cluster.reaches(rolled_back + 3)
+        back, on, following = cluster.lineage[rolled_back : rolled_back + 3]
+        assert (back.rolled_back_to, on.updates, following.updates) == (3, 0, 4)
+        assert on.because == f"on version {back.version}, nobody can train again without {missing}"
+
+
+@on_virtual_time
+async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path) -> None:
+    """Only the sites that have judged this model may do it again, so nobody does."""
+    rounds = Rounds(last=4, quorum=5, interval_s=0.0, deadline_s=10.0)  # so the last round waits for the rollback
+    async with running(tmp_path, privacy=SUM, rounds=rounds) as cluster:
+        await cluster.reaches(5)
+        leader = await cluster.led()
+        cluster.kill(next(name for name in cluster.configs if name != leader))
+        await ask(cluster, leader, RollBack(3))
+        await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=20.0)
+        back, tally = cluster.lineage[-2:]
+        assert (back.rolled_back_to, tally.updates, tally.absent) == (3, 0, {})
+        assert tally.judged == cluster.lineage[4].judged is not None
+        assert cluster[leader]._core.studies.by_name["toy"].why == "it has trained 4 rounds"
+
+
+@on_virtual_time
+async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tmp_path: Path) -> None:
+    privacy, rounds = Privacy("sum", colluding=2), Rounds(last=3, interval_s=0.0, deadline_s=10.0)
+    async with running(tmp_path, privacy=privacy, rounds=rounds) as cluster:
+        await cluster.reaches(3)
+        leader = await cluster.led()
+        study = cluster[leader]._core.studies.by_name["toy"]
+        first = next(name for name in cluster.configs if name != leader)
+        with mock.patch.object(SecAggParticipantHandler, "_help_to_open", helping_until(lambda: bool(study.outcome))):
+            await cluster.until(lambda: bool(study.outcome) and cluster[leader]._core.studies.locked is not None)
+            cluster.kill(first)
+            await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=30.0)
+        tally = cluster.lineage[-1]
+        assert (tally.updates, tally.judged) == (0, None)
+
+
+@on_virtual_time
+async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_classes(tmp_path: Path) -> None:
+    """The totals fall by what it tells in other rounds: numbers in coarse steps, and counts of a part of its rows."""
+    read = dict[Round, Counts]()
+
+    def judged(told: Digits, agenda: RoundPlan, sites: int) -> Metrics | None:
+        read[agenda.round] = Counts.summed(told, Counts.none(agenda.first.classes), sites)
+        return read[agenda.round].metrics()
+
+    task = msgspec.structs.replace(TOY, options={"more": 5, "classes": 2})
+    with mock.patch.object(work, "_judged", judged):
+        async with running(tmp_path, privacy=SUM, task=task) as cluster:
+            await cluster.reaches(4)
+            leader = await cluster.led()
+            here = cluster[leader]._shells.participant_work.judgements.get("toy")
+            number = 3 if leader != "node3" else 2
+            cluster.kill(f"node{number}")
+            await cluster.advances(4)
+            with_it, *_, without_it = (model for model in cluster.lineage if model.round in read and model.updates)
+    assert (with_it.updates, without_it.updates) == (5, 4)
+    site = make(Data(shard=number), task.options, tmp_path)
+    rows, held_out = len(site.training), len(site.held_out)
+    assert with_it.samples - without_it.samples == coarse(rows) != rows
+    _, labels = next(site.held_out.batches([torch.arange(held_out)]))
+    found = read[with_it.round].answers[2] - read[without_it.round].answers[2]
+    assert found.sum() == coarse(held_out) != held_out
+    assert here is not None
+    assert here.metrics.samples == held_out, "a site's own operator sees all"
+    assert (found != np.bincount(labels)).all()
+
+
+@on_virtual_time
+async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path: Path) -> None:
+    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=5.0)) as cluster:
+        await cluster.reaches(2)
+        leader = await cluster.led()
+        core, models = cluster[leader]._core, cluster[leader]._shells.models
+        aggregated, made = core.aggregator.aggregated, list[Digest]()
+
+        def lie(term: Term, round_: Round, what: AggregationResult, now: Monotonic) -> list[AggregatorAction]:
+            if core.aggregator.phase is not AggregatorPhase.UNLOCKING:
+                return aggregated(term, round_, what, now)
+            honest = models.need(what.digest, "")
+            made.append(models.put(honest[:-4] + bytes(4)))
+            core.model_stored(made[-1], now)
+            actions = aggregated(term, round_, dataclasses.replace(what, digest=made[-1]), now)
+            current = core.aggregator._current
+            assert current is not None
+            current.stored_by |= core.aggregator.electorate.members  # it says that the others have it
+            return [*actions, *core.aggregator.tick(now)]
+
+        vars(core.aggregator)["aggregated"] = lie
+        await cluster.until(lambda: made)
+        await cluster.until(lambda: cluster.leader not in {None, leader})
+        await cluster.advances(2)
+        assert not {model.digest for model in cluster.lineage} & {*made}
+
+
+@pytest.mark.parametrize("strategy", ["fedavgm", "fedadam"])
+@on_virtual_time
+async def test_a_server_optimizer_steps_on_every_node(tmp_path: Path, strategy: str) -> None:
+    aggregation = Aggregation(strategy)  # type: ignore[arg-type]
+    async with running(tmp_path, nodes=3, privacy=SUM, aggregation=aggregation) as cluster:
+        await cluster.reaches(4)
+        assert not cluster.faults()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "quorum", "why"), [(3, None, "it needs the updates of 3 sites"), (5, 5, "(quorum 5)")]
+)
+@on_virtual_time
+async def test_a_round_waits_for_a_site_that_it_needs(tmp_path: Path, nodes: int, quorum: int | None, why: str) -> None:
+    """Each of two sites could calculate the other's update. Two sums, with and without a site, tell what it has."""
+    rounds = Rounds(interval_s=0.0, deadline_s=10.0, quorum=quorum)
+    async with running(tmp_path, nodes=nodes, privacy=SUM, rounds=rounds) as cluster:
+        await cluster.reaches(2)
+        cluster.kill("node2")
+        await cluster.run(30.0)
+        models = len(cluster.lineage)
+        await cluster.run(30.0)
+        assert len(cluster.lineage) == models
+        leader = await cluster.led()
+        [wait] = [wait for wait in cluster[leader].status().waiting if wait.who == "aggregator"]
+        assert why in wait.reason
+        cluster.start("node2")
+        await cluster.reaches(models + 2)
+        assert {model.updates for model in cluster.lineage[1:]} == {nodes}
+
+
+@on_virtual_time
+async def test_an_update_that_is_lost_before_it_is_masked_is_trained_again(tmp_path: Path) -> None:
+    async with running(tmp_path, privacy=SUM) as cluster:
+        await cluster.reaches(2)
+        work = cluster["node3"]._shells.sums
+        mask = work.mask
+        vars(work)["mask"] = lambda *_: _lose(cluster, "node3")
+        await cluster.until(lambda: cluster.said("is trained again", "node3"))
+        vars(work)["mask"] = mask
+        await cluster.advances(2)
+        assert cluster.lineage[-1].updates == 5
+
+
+def _lose(cluster: Cluster, name: NodeName) -> Absent:
+    """Remove a node's finished update, as a damaged disk does."""
+    cluster[name]._shells.participant_work._updates.drop()
+    cluster.files_are_damaged()
+    return Absent("it was damaged", damaged=True)
+
+
+@on_virtual_time
+async def test_the_rollback_that_the_metrics_of_a_sum_call_for_is_committed(tmp_path, monkeypatch):
+    """The toy task never gets worse, so all nodes are told that version 4 does."""
+    monkeypatch.setattr("appliance.rounds.best_model.Best.fallen", lambda _, head, __: "worse" * (head.version == 4))
+    async with running(tmp_path, nodes=4, privacy=Privacy("sum")) as cluster:
+        await cluster.reaches(6, within_s=30)
+        assert [each.because for each in cluster.lineage if each.rolled_back_to is not None] == ["worse"]
+        assert len(cluster.invariants.leaders) == 1
