@@ -1,1 +1,1 @@
-"""The words of the product: ids, models, messages, errors. Imports nothing else of ours."""
+"""Shared value types and utilities: ids, settings, model metadata, errors. Imports no other ``appliance`` package."""

@@ -1,4 +1,4 @@
-"""Why a site does not contribute to a round: a fixed list, so that no site's data can slip into it."""
+"""Reasons for a site's absence from a round. They form a closed set, so that no site data can leak through them."""
 
 from collections.abc import Collection, Mapping
 from typing import Literal
@@ -20,7 +20,9 @@ Absence = Literal[
     "repeated",
 ]
 AWAY: tuple[Absence, ...] = ("down", "stopped")
-"""Reasons for an absence that are over once the node is heard again."""
+"""Absence reasons that end as soon as the node is reachable again."""
+# These texts must stay byte for byte: they become part of a finished study's state (``appliance.rounds.studies``), and
+# nodes of different releases compare the hashes of their snapshots.
 
 REASONS: dict[Absence, str] = {
     "down": "down",
@@ -37,38 +39,38 @@ REASONS: dict[Absence, str] = {
     "repeated": "it was not in the first sum on this model",
 }
 REFUSED = "it has refused the study"
-"""Said in place of "approval" once its operator has decided."""
+"""Shown instead of the text for "approval" once the site's operator has refused the study."""
 
 
 def roll_call(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:
-    """Return a text such as "5 members, 4 updates: not node4 (its disk is full)".
+    """Return a summary such as "5 members, 4 updates: missing node4 (its disk is full)".
 
-    An update that was refused or got lost has no name here: nobody but its author knows whose it was.
+    Rejected and lost updates are only counted: updates are anonymous, so their senders are unknown.
     """
     text = f"{members} member{'' if members == 1 else 's'}, {updates} update{'' if updates == 1 else 's'}"
     if absent:
-        text += f": not {', '.join(f'{node} ({REASONS[why]})' for node, why in sorted(absent.items()))}"
+        text += f": missing {', '.join(f'{node} ({REASONS[why]})' for node, why in sorted(absent.items()))}"
     nameless = members - updates - len(absent)
     if nameless > 0:
-        text += f"{', and' if absent else ':'} {nameless} refused or lost on the way"
+        text += f"{', and' if absent else ':'} {nameless} rejected or lost in transit"
     return text
 
 
 def still_training(expected: int, training: Collection[NodeName], kind: str = "train") -> str:
-    """Return a text such as "4 of 5 have finished training, not yet node3"; ``kind``: of the round."""
-    done = "judged the model" if kind == "judge" else "finished training"
+    """Return a summary such as "4 of 5 have finished training, not yet node3". ``kind`` is a ``RoundKind``."""
+    done = "evaluated the model" if kind == "judge" else "finished training"
     text = f"{expected - len(training)} of {expected} have {done}"
     return f"{text}, not yet {listed(training)}" if training else text
 
 
 def listed(nodes: Collection[NodeName], link: str = "and") -> str:
-    """Return names such as "node1, node2 and node3"."""
+    """Return the sorted names as a list in prose, such as "node1, node2 and node3"."""
     *first, last = sorted(nodes)
     return f"{', '.join(first)} {link} {last}" if first else last
 
 
 def any_of(nodes: Collection[NodeName], needed: int) -> str:
-    """Return a text such as "2 of node1, node2 and node3"; only the names if all of them are needed."""
+    """Return a text such as "2 of node1, node2 and node3", or only the names if all of them are needed."""
     if needed >= len(nodes):
         return listed(nodes)
     return f"{'one' if needed == 1 else needed} of {listed(nodes)}"

@@ -1,8 +1,8 @@
-"""Bytes that may be as large as a model: encoded (msgpack) without a copy, and joined where one is needed.
+"""Zero-copy msgpack encoding and concatenation of model-sized buffers.
 
-A structure's large field is a ``memoryview``, and the last one. Parsed, it is a view into the received bytes; encoded,
-it stays a part of its own. A copy of hundreds of MB takes memory that a node may not have, and in one go holds the
-interpreter for so long that consensus would miss a leader.
+A struct's large field is its last one, and has the type ``memoryview``. Decoding makes it a view into the received
+bytes; encoding leaves it a separate buffer. Copying hundreds of MB needs memory that a node may not have, and a single
+large copy holds the GIL long enough for consensus to miss the leader's heartbeats.
 """
 
 import functools
@@ -13,10 +13,10 @@ import msgspec
 from msgspec import Struct
 
 Content = bytes | bytearray | memoryview
-"""Bytes; a memoryview must be contiguous and of single bytes."""
+"""A bytes-like object. A memoryview must be contiguous, with an item size of 1."""
 
 Parts = tuple[bytes | memoryview, ...]
-"""Bytes in their order, not joined."""
+"""A byte string as a sequence of separate buffers."""
 
 NOTHING = memoryview(b"")
 
@@ -24,7 +24,7 @@ _PIECE = 1024 * 1024
 
 
 def encode_parts(content: Struct) -> Parts:
-    """Return what msgpack makes of a structure; its large field, if it has one, is the last part."""
+    """Encode a struct as msgpack. Its large field, if it has one, becomes the last part and is not copied."""
     name = _large_field(type(content))
     if name is None:
         return (msgspec.msgpack.encode(content),)
@@ -34,11 +34,11 @@ def encode_parts(content: Struct) -> Parts:
 
 
 def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
-    """Return all parts in one; unlike with ``bytes.join``, other threads can run meanwhile.
+    """Concatenate buffers in chunks, so that other threads can run in between (``bytes.join`` does not allow that).
 
     Args:
-        parts: each of single bytes.
-        length: of all of them together.
+        parts: buffers with an item size of 1.
+        length: their total length.
     """
     buffer = blank(length)
     for part in parts:
@@ -49,9 +49,9 @@ def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
 
 
 def blank(length: int) -> io.BytesIO:
-    """Return a buffer whose ``getvalue`` is the bytes themselves: CPython's BytesIO copies neither in nor out.
+    """Return a zero-filled buffer whose ``getvalue`` does not copy: CPython's BytesIO shares its bytes object.
 
-    A bytearray would have to be copied to become bytes, which costs as much as encryption.
+    Converting a bytearray to bytes would take a copy, which costs as much as encrypting it.
     """
     return io.BytesIO(bytes(length))
 
@@ -63,6 +63,6 @@ def _large_field(kind: type[Struct]) -> str | None:
 
 
 def _bin_head(length: int) -> bytes:
-    """Return what msgpack puts before so many bytes (its specification, "bin format family")."""
+    """Return the msgpack header for ``length`` bytes (msgpack specification, "bin format family")."""
     size, code = (1, 0xC4) if length < 2**8 else (2, 0xC5) if length < 2**16 else (4, 0xC6)
     return bytes([code]) + length.to_bytes(size, "big")

@@ -1,4 +1,4 @@
-"""Time as an argument: cores get a ``Monotonic``; only shells own a clock."""
+"""Injectable clocks. Sans-I/O cores take the time as an argument; only I/O adapters read a clock."""
 
 import time
 from collections.abc import Callable
@@ -8,14 +8,14 @@ from typing import Protocol
 from appliance.common.ids import Monotonic
 
 WallClock = Callable[[], datetime]
-"""Returns the time of day with its time zone: for people and certificates, never to measure time (invariant 10)."""
+"""Returns the timezone-aware wall time. For display and certificates, never for measuring durations (invariant 10)."""
 
 
 class Clock(Protocol):
-    """Monotonic seconds (invariant 10)."""
+    """A monotonic clock, in seconds (invariant 10)."""
 
     def __call__(self) -> Monotonic:
-        """Return now; never falls."""
+        """Return the current time, which never decreases."""
 
 
 def system_clock() -> Monotonic:
@@ -24,5 +24,5 @@ def system_clock() -> Monotonic:
 
 
 def wall_clock() -> datetime:
-    """Return the machine's time of day."""
+    """Return the current wall time in UTC."""
     return datetime.now(UTC)

@@ -1,46 +1,46 @@
-"""The errors of the product: one root class, and below it a class for each possible culprit."""
+"""The exception hierarchy: one root class, with subclasses by the source of the fault."""
 
 import errno
 
 
 class ApplianceError(Exception):
-    """Root of every error that this package raises on purpose."""
+    """Base class of all errors that this package raises deliberately."""
 
 
 class OperatorError(ApplianceError):
-    """Something that the person who runs the node can mend; its text is one plain sentence that says how."""
+    """An error that the node's operator can fix. Its message is one sentence that includes the remedy."""
 
 
 class NodeGoneError(OperatorError):
-    """The node does not answer: it is being started again, or does not run."""
+    """The node does not respond: it is restarting, or is not running."""
 
 
 class ConfigurationError(OperatorError, ValueError):
-    """A configuration file that can't be used; the text names the file, the key and what is allowed."""
+    """An invalid configuration file. The message names the file, the key and the allowed values."""
 
 
 class PrivacyError(OperatorError):
-    """A site may tell nothing more about its rows: their privacy budget is spent, or the study has none."""
+    """A site may release nothing more about its rows: their privacy budget is spent, or the study has no budget."""
 
 
 class StateError(OperatorError, OSError):
-    """A state folder that can't be read or written, or whose content is damaged; the text names the file."""
+    """The state directory is unreadable, unwritable or corrupt. The message names the file."""
 
 
 class DiskFullError(StateError):
-    """A state folder's disk or quota is full. The error ends by itself when somebody frees space."""
+    """The state directory's disk or quota is full. The condition clears when space is freed."""
 
     @staticmethod
     def is_cause_of(error: OSError) -> bool:
-        """Tell whether a system's error means a full disk or quota."""
+        """Return whether an OS error indicates a full disk or an exceeded quota."""
         return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 class RemoteError(ApplianceError, ValueError):
-    """A peer sent something that breaks the protocol.
+    """A peer sent data that violates the protocol.
 
     Attributes:
-        reason: what was wrong, in words that may be logged (never content of the message).
+        reason: a description that is safe to log; it never quotes the message.
     """
 
     def __init__(self, reason: str) -> None:

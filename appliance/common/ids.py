@@ -1,4 +1,4 @@
-"""The plain values that the whole product speaks of: names, terms, rounds, digests and monotonic time."""
+"""Validated primitive types: names, terms, round numbers, digests and monotonic time."""
 
 import hashlib
 from typing import Annotated, NewType
@@ -10,7 +10,7 @@ NodeName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]{0,62}$")]
 
 StudyName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 DataName = StudyName
-"""What a study calls a data set; each site says where its own part of it lies."""
+"""The name by which a study refers to a dataset. Each site maps it to its own data."""
 
 LAST_TERM = 2**62 - 1
 Term = Annotated[int, Meta(ge=0, le=LAST_TERM)]
@@ -24,17 +24,17 @@ Identifier = Annotated[bytes, Meta(min_length=16, max_length=32)]
 """A random or hashed identifier: a key's id (32 bytes, SHA-256 of its encoding) or an update's id (16 random bytes)."""
 
 RequestId = Annotated[bytes, Meta(min_length=16, max_length=16)]
-"""The random id of an operator's request. If sent again, a request has the same id, and is done once."""
+"""The random id of an operator's request. Retries reuse it, so that the request is executed only once."""
 
 Monotonic = NewType("Monotonic", float)
 """Seconds on the monotonic clock of one process (invariant 10); never comparable to wall time."""
 
 
 def digest_of(content: bytes | bytearray | memoryview) -> Digest:
-    """Return the digest of a model's bytes."""
+    """Return the SHA-256 digest of a serialized model."""
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
 def short(digest: Digest) -> str:
-    """Return a digest's first hex digits, for people."""
+    """Return the first 12 hex digits of a digest, for display."""
     return digest.removeprefix("sha256:")[:12]

@@ -1,4 +1,4 @@
-"""One log line for a thing that may happen a thousand times a second."""
+"""Rate limiting for log messages about events that may occur thousands of times per second."""
 
 from collections import OrderedDict
 from collections.abc import Hashable
@@ -9,14 +9,14 @@ _REMEMBERED = 256
 
 
 class Throttle:
-    """Allows each key once in ``interval_s`` seconds; memory is bounded, the longest-unseen key is forgotten first."""
+    """Allows each key once per ``interval_s`` seconds. Memory is bounded: the least recently allowed key is evicted."""
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
         self._allowed_at: OrderedDict[Hashable, Monotonic] = OrderedDict()
 
     def allows(self, key: Hashable, now: Monotonic) -> bool:
-        """Tell whether it is this key's turn, and if so, start its interval."""
+        """Return whether the key's interval has elapsed, and if so, start a new one."""
         last = self._allowed_at.get(key)
         if last is not None and now - last < self._interval_s:
             return False

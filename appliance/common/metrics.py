@@ -1,7 +1,8 @@
-"""Metrics of models that predict amounts: means over rows, which add up over sites, and what people see of them.
+"""The metrics by which a study's models are compared, and the derivation of regression metrics.
 
-The means count from the label's mean, in units of its spread; all sites know both. So they keep their digits, however
-large the amounts are, and however far from 0.
+For regression, sites report means over their rows, which can be aggregated across sites. The means are computed on the
+standardized target (all sites know its mean and scale), so they keep their precision whatever its magnitude and offset.
+R2, MAE and RMSE are derived from the aggregate.
 """
 
 import math
@@ -12,9 +13,6 @@ from msgspec import Struct
 
 from appliance.common.model_metadata import MetricName, Metrics
 
-# The measures by which a study's models are compared.
-
-
 Better = Literal["higher", "lower"]
 
 KNOWN: dict[MetricName, Better] = {
@@ -24,14 +22,14 @@ KNOWN: dict[MetricName, Better] = {
     "average_precision": "higher",
     "loss": "lower",
 }
-"""What the cluster can compute for every classification; for other tasks it knows the loss, and maybe an accuracy."""
+"""Metrics available for every classification task. Other tasks have the loss, and possibly an accuracy."""
 
 
 class MetricSpec(Struct, frozen=True):
-    """One number of a model's metrics.
+    """The name of a metric, and the direction in which it improves.
 
     Attributes:
-        name: one of ``KNOWN``, or a metric of the task's own.
+        name: a key of ``BUILTIN_METRICS``, or a custom metric of the task.
     """
 
     name: MetricName
@@ -39,18 +37,18 @@ class MetricSpec(Struct, frozen=True):
 
     @property
     def is_share(self) -> bool:
-        """Whether this measure goes from 0 to 1 for every task."""
+        """Whether this metric ranges from 0 to 1 for every task."""
         return self.name in KNOWN and self != LOSS
 
     def value_of(self, metrics: Metrics) -> float | None:
-        """Return this measure's value; None if the task or the judged rows have none."""
+        """Return this metric's value; None if it is undefined for the task or for the evaluated samples."""
         if self.name == "accuracy" and not metrics.has_accuracy:
             return None
         value: float | None = getattr(metrics, self.name) if self.name in KNOWN else metrics.own.get(self.name)
         return value
 
     def gain(self, present: float, former: float) -> float:
-        """Return by how much one value is better than another."""
+        """Return by how much ``current`` is better than ``previous``; negative if it is worse."""
         return present - former if self.better == "higher" else former - present
 
 
@@ -59,7 +57,7 @@ LOSS = MetricSpec("loss", "lower")
 
 
 def by_chance(share: float, rows: float) -> float:
-    """Return how far a share of so many rows may be from the truth by chance: twice its standard error."""
+    """Return the margin of error of a proportion measured on ``samples`` samples: twice its standard error."""
     return 2 * math.sqrt(max(0.0, share * (1 - share)) / max(1.0, rows))
 
 
@@ -71,7 +69,7 @@ MEANS: tuple[MetricName, ...] = (
     "squared label in spreads",
     "logarithm of spread",
 )
-"""The metrics that sites send. A task with exactly these learns amounts. The last one is the same for each row."""
+"""The means that sites report. Exactly this set marks a task as regression. The last one is equal for all rows."""
 
 TOLD: dict[MetricName, Better] = {
     "R2": "higher",
@@ -79,24 +77,24 @@ TOLD: dict[MetricName, Better] = {
     "RMSE": "lower",
     "share in range": "higher",
 }
-"""What people see, and ``rounds.watch`` may name: R2 is the share of the label's variance that the model explains."""
+"""The displayed regression metrics, which ``rounds.watch`` may name. R2 is the fraction of variance explained."""
 
 _MOST = 100.0
-"""The largest logarithm of a spread, either way. That of any float32 is smaller, but a site may claim anything."""
+"""Bound on the absolute logarithm of the scale. Every float32 is within it, but a site may report any value."""
 _LEAST_VARIANCE = 1e-6
-"""As a share of the mean square. A smaller variance has too few exact digits."""
+"""Relative to the mean square. A smaller variance has too few significant digits."""
 
 
 def told(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
-    """Return the names under which people see a task's metrics."""
+    """Return the display names of a task's custom metrics."""
     names = tuple(metrics)
     return tuple(TOLD) if set(names) == set(MEANS) else names
 
 
 def measured(means: Mapping[MetricName, float]) -> dict[MetricName, float]:
-    """Return a task's own metrics as people see them: for amounts, calculated from the means; else unchanged.
+    """Return a task's custom metrics for display: derived from the means for regression, otherwise unchanged.
 
-    R2 is left out if all labels are equal.
+    R2 is omitted if the target is constant.
     """
     if means.keys() != set(MEANS):
         return dict(means)

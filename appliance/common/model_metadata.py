@@ -1,4 +1,4 @@
-"""What is known of a model: its metrics, and its place in the lineage."""
+"""Model metadata: evaluation metrics, lineage entries, masked sums and tensor layouts."""
 
 from typing import Annotated, Literal
 
@@ -10,49 +10,52 @@ from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, 
 
 Accuracy = Annotated[float, Meta(ge=0.0, le=1.0)]
 Loss = Annotated[float, Meta(ge=-1.7976931348623157e308, le=1.7976931348623157e308)]
-"""Any finite number: a loss that is a likelihood may be below 0."""
+"""Any finite number: a negative log-likelihood can be below 0."""
 MOST_SAMPLES = 10**12
 SampleCount = Annotated[int, Meta(ge=0, le=MOST_SAMPLES)]
 SampleTotal = Annotated[int, Meta(ge=0, le=MOST_SAMPLES * 100_000)]
-"""Of all updates of a model: whatever each update claims, the sum can be committed and read again."""
+"""The total over a model's updates. The bound is wide enough for any counts that the updates may claim."""
 LATEST = 1e12
-"""In seconds since 1970: later than any system clock can be set to."""
+"""In seconds since the Unix epoch; later than any system clock can be set to."""
 WallTime = Annotated[float, Meta(ge=0.0, le=LATEST)]
-"""NaN and infinity are not valid: JSON can't hold them, so a lying leader could make its lineage unreadable."""
+"""Excludes NaN and infinity: JSON can't represent them, so a Byzantine leader could make the lineage unreadable."""
 
 Epsilon = Annotated[float, Meta(ge=0.0, le=1e9)]
-"""Of differential privacy: how much models may tell about any single row."""
+"""The epsilon of differential privacy: a bound on what the models reveal about any single row."""
 
 MOST_CLASSES = 1000
-"""With more classes, a site's counts would be longer than many models."""
+"""With more classes, a site's evaluation statistics would be larger than many models."""
 Classes = Annotated[int, Meta(ge=0, le=MOST_CLASSES)]
 
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9 %._/()-]{0,39}\Z")]
-"""What a task calls a metric of its own, for people."""
+"""The display name of a task's custom metric."""
 MOST_METRICS = 8
 MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MOST_METRICS)]
 
 Encoding = Literal["float32", "float16", "int8"]
-"""How an update's weights are written for their way to the leader (``appliance.aggregation.compression``)."""
+"""The wire encoding of an update's weights (``appliance.aggregation.compression``)."""
 
 
 RoundKind = Literal["describe", "train", "judge"]
-"""What the sites do in a round. ``describe``: tell sums of their tables' columns, before the first training. ``train``:
-judge the base and train. ``judge``: only judge the base, which is the study's last model."""
+"""The work that sites do in a round.
+
+``describe``: the statistics round before the first training, in which sites report sums of their table columns.
+``train``: evaluate the base model, then train it. ``judge``: only evaluate the base model, the study's final one.
+"""
 
 
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How well a model does on held-out data.
+    """A model's evaluation results on validation data.
 
     Attributes:
-        accuracy: share of right answers, 0 to 1; see ``has_accuracy``.
-        loss: mean of the task's loss per sample: by default the cross entropy, in nats.
-        samples: how many held-out samples were judged.
-        f1, auroc, average_precision: of the second class if there are two, else the mean over the classes; None if the
-            task is not a classification, or a class has no sample.
-        calibration_error: the expected difference between the model's confidence and its accuracy.
-        own: the task's own metrics, by name: means over the samples for which each is defined.
-        usual: the share of the most common class: the accuracy of a model that always answers that.
+        accuracy: the fraction of correct predictions; see ``has_accuracy``.
+        loss: the mean loss per sample; by default the cross entropy, in nats.
+        samples: the number of evaluated samples.
+        f1, auroc, average_precision: for the second class in binary classification, otherwise the macro average. None
+            if the task is not classification, or a class has no samples.
+        calibration_error: the expected calibration error (ECE).
+        own: the task's custom metrics by name, each averaged over the samples for which it is defined.
+        usual: the majority-class baseline: the accuracy of always predicting the most frequent class.
     """
 
     accuracy: Accuracy
@@ -67,46 +70,46 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
 
     @property
     def has_accuracy(self) -> bool:
-        """Whether ``accuracy`` means anything. A task without classes may have no right answers, and then reports 0."""
+        """Whether ``accuracy`` is meaningful. A task without classes may not define it, and then reports 0."""
         return self.usual is not None or self.accuracy > 0
 
     def __str__(self) -> str:
-        """Return the metrics that nearly every task has, and the task's own."""
+        """Format the accuracy, the loss and the custom metrics."""
         accuracy = f"accuracy {self.accuracy:.4f}, " if self.has_accuracy else ""
         own = "".join(f", {name} {value:g}" for name, value in self.own.items())
         return f"{accuracy}loss {self.loss:.4f}{own}"
 
 
 class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
-    """One entry of a study's lineage: a committed global model (``/v1/lineage``).
+    """A committed global model: one entry of a study's lineage (``/v1/lineage``).
 
-    A model is judged in the round after its own, by all sites before they train. So an entry says how good its *base*
-    is, and the next entry how good this model is.
+    Sites evaluate a model in the following round, before they train it. An entry therefore holds the metrics of its
+    *base* model, and its own metrics are in the next entry.
 
     Attributes:
-        version: 0 for the initial model, then one more for each.
-        round: the round that made it. Rounds are counted over all studies. A rollback takes the place of a round, and
-            so does the commit of an initial model.
-        term, leader: of the node that aggregated it.
-        base: the digest of the model before it; None for the initial model.
-        members: how many nodes the cluster had when the round closed.
-        updates: how many updates the model is made of.
-        samples: how many training samples those updates stand for.
-        committed_at: seconds since 1970, the leader's wall clock; a record, never compared.
-        duration_s: from the opening of the round to the proposal of this model, on the leader's monotonic clock.
-        task: the fingerprint of what the lineage learns.
-        classes: how many classes it tells apart; 0 if the task is not a classification.
-        judged: the metrics of the base, from the counts of all sites; None if there were none.
-        absent: the members that did not contribute, and why.
-        rolled_back_to: the version whose bytes are the head again; None where a round made the model.
-        because: why the cluster went back: an operator asked for it, or the base was too much worse.
-        request: the id of the operator's request to go back.
-        key_id: of the leader's key to which the updates were sealed. It tells which updates counted, as a round can be
-            opened more than once. Empty if none did.
-        is_tally: the round made no model. It only judged the study's last one, which this entry names again.
-        roster: of the locked sum that this model was made of; empty if the leader has opened each update.
-        epsilon: how much the study's models so far may tell of any single row; 0 if it has no budget.
-        study_digest: binds the entry to its study, whose name may be used again. From protocol 2 on.
+        version: 0 for the initial model, incremented for each later one.
+        round: the round that produced it. Rounds are numbered across all studies. A rollback and the commit of an
+            initial model each use up a round number.
+        term, leader: the consensus term and the node that aggregated it.
+        base: the digest of the previous model; None for the initial model.
+        members: the cluster size when the round closed.
+        updates: the number of aggregated updates.
+        samples: the total number of training samples of those updates.
+        committed_at: Unix time on the leader's wall clock; informational, never compared.
+        duration_s: the time from the start of the round to the proposal, on the leader's monotonic clock.
+        task: the task's fingerprint.
+        classes: the number of classes; 0 if the task is not classification.
+        judged: the base model's metrics, from the evaluation statistics of all sites; None if there were none.
+        absent: the members that did not contribute, with their reasons.
+        rolled_back_to: for a rollback, the version that is restored; otherwise None.
+        because: the reason for the rollback, such as an operator's request or a drop in the base model's metrics.
+        request: the id of the operator's rollback request.
+        key_id: the id of the leader key to which the updates were sealed. A round can be opened more than once, and
+            this identifies the attempt whose updates were aggregated. Empty if none were.
+        is_tally: marks the final evaluation. The round produced no model, and the entry repeats the study's last one.
+        roster: the cohort id of the masked sum behind this model; empty without secure aggregation.
+        epsilon: the privacy budget that the study has spent so far; 0 without differential privacy.
+        study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
     """
 
     study: StudyName
@@ -135,24 +138,25 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     study_digest: Digest | UnsetType = UNSET
 
     def stamped(self, now: float) -> "GlobalModel":
-        """Return this entry with the wall time ``now``, or the nearest time that every node can read."""
+        """Return a copy with ``committed_at`` set to ``now``, clamped to the range that all nodes accept."""
         return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), LATEST))
 
 
 class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
-    """A round's updates, added up and still locked. Once this is committed, the members open it, and no other sum of
-    the round.
+    """The log entry for a round's masked sum in secure aggregation.
+
+    Once it is committed, the members unmask this sum, and no other sum of the same round.
 
     Attributes:
-        base: the study's newest model, from which the updates were trained.
-        roster: names the ``Roster`` that all of its members have agreed on.
-        digest: of the masked numbers.
+        base: the global model from which the updates were trained.
+        roster: the id of the ``Cohort`` on which all its members agreed.
+        digest: the digest of the masked values.
         members: the sites whose updates are in the sum, sorted.
-        holders: the nodes that have shares of their locks, sorted.
-        voters: how many members the cluster had.
-        absent: the others, and why their updates are not in it.
-        duration_s: from the opening of the round to this sum.
-        epsilon: as of a ``GlobalModel``.
+        holders: the nodes that hold shares of their self-mask seeds, sorted.
+        voters: the cluster size.
+        absent: the members whose updates are not in the sum, with their reasons.
+        duration_s: the time from the start of the round to this sum.
+        epsilon: as in ``GlobalModel``.
     """
 
     study: StudyName
@@ -171,7 +175,7 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
 
 
 class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):
-    """The name, dtype (safetensors' word, such as ``F32``) and shape of one tensor of a model."""
+    """The name, safetensors dtype (such as ``F32``) and shape of one tensor."""
 
     name: str
     dtype: str
@@ -179,19 +183,19 @@ class TensorLayout(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 ModelLayout = tuple[TensorLayout, ...]
-"""All tensors of a model, sorted by name: what an update must match exactly."""
+"""All tensors of a model, sorted by name. An update must match it exactly."""
 
 
 class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What a global model is worth to a site, on its held-out rows. No other site is told.
+    """A site's benefit from federated training, measured on its validation set. It is never sent to other sites.
 
     Attributes:
-        together: how good that model is here.
-        alone: how good the site's own model is, trained without the others; None without such a model.
-        own: how good the site's answers are, which come from both models; None if only the global one answers.
-        saved: how much lower a row's mean loss is with these answers than with the own model.
+        together: the metrics of the global model.
+        alone: the metrics of the local model, trained on this site's data only; None if there is none.
+        own: the metrics of the personalized ensemble of both models; None if only the global model predicts.
+        saved: the reduction in mean loss of the site's predictions, compared with the local model.
         error: the standard error of ``saved``.
-        why: why this site has no model or no answers of its own, in a sentence; else empty.
+        why: a sentence that explains why the site has no local model or no ensemble; otherwise empty.
     """
 
     model: Digest
@@ -204,14 +208,14 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 
     @property
     def answer(self) -> Metrics:
-        """How good this site's answers are."""
+        """The metrics of the predictor that the site uses: the ensemble if there is one, else the global model."""
         return self.own or self.together
 
     @property
     def pays(self) -> bool | None:
-        """Whether joining pays for this site; None if it has too few rows to tell.
+        """Whether federated training beats local-only training here; None if the difference is not significant.
 
-        With two standard errors as the limit, a quarter of the verdicts was wrong in our measurements.
+        The threshold is three standard errors. With two, a quarter of the verdicts were wrong in our measurements.
         """
         return None if abs(self.saved) <= _SURE * self.error or not self.error else self.saved > 0
 

@@ -1,4 +1,4 @@
-"""How many members must agree."""
+"""Quorum sizes for crash and Byzantine fault tolerance."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -7,14 +7,14 @@ Number = TypeVar("Number", int, float)
 
 
 def liars_borne(members: int) -> int:
-    """Return how many of ``members`` may do whatever their keys allow: less than a third."""
+    """Return f, the number of Byzantine nodes that a cluster of n members tolerates: n >= 3f + 1."""
     return (members - 1) // 3
 
 
 def quorum(members: int, liars: int) -> int:
-    """Return how many of ``members`` must agree. Two quorums share at least one member that doesn't lie.
+    """Return the quorum size, such that any two quorums intersect in at least one correct member.
 
-    Without liars that is the paper's majority (5.2).
+    With no Byzantine nodes this is a simple majority (Raft paper, 5.2).
     """
     return (members + liars) // 2 + 1
 
@@ -25,5 +25,5 @@ def blocking_set(members: int, liars: int) -> int:
 
 
 def reached(values: Sequence[Number], needed: int) -> Number:
-    """Return the largest value that ``needed`` of ``values`` have reached."""
+    """Return the largest value that at least ``needed`` of ``values`` reach or exceed."""
     return sorted(values, reverse=True)[needed - 1]

@@ -1,10 +1,10 @@
-"""Randomness as an argument."""
+"""An injectable source of randomness."""
 
 from typing import Protocol
 
 
 class RandomBytes(Protocol):
-    """A source of random bytes that nobody can guess; ``secrets.token_bytes`` in a real node."""
+    """A cryptographically secure source of random bytes; ``secrets.token_bytes`` in production."""
 
     def __call__(self, count: int, /) -> bytes:
         """Return ``count`` random bytes."""

@@ -1,35 +1,34 @@
-"""The sections of a node's configuration and of a study file, each with its defaults."""
+"""The sections of the node configuration and of study files, with their defaults."""
 
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from appliance.common import metrics as amounts
 from appliance.common.ids import DataName, Digest, NodeName
-from appliance.common.metrics import KNOWN, Better, MetricSpec
+from appliance.common.metrics import KNOWN, TOLD, Better, MetricSpec
 from appliance.common.model_metadata import MOST_SAMPLES, Encoding, MetricName
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
 LARGEST = 1e9
-"""The largest number that the messages of a round can carry; as seconds, thirty years. TOML knows ``inf``."""
+"""The largest number that round messages can carry (about thirty years, in seconds). It excludes TOML's ``inf``."""
 Positive = Annotated[float, Meta(gt=0, le=LARGEST)]
 NonNegative = Annotated[float, Meta(ge=0, le=LARGEST)]
 AtLeastOne = Annotated[int, Meta(ge=1, le=2**63 - 1)]
-"""TOML's whole numbers have 64 bits. Python's have no limit, but can't be printed beyond 4,300 digits."""
+"""Bounded to TOML's 64-bit integers. Python's are unbounded, but can't be printed beyond 4,300 digits."""
 AtLeastZero = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
-"""An IP address (IPv6 with its zone, if it needs one) or a host's name."""
+"""A host name or an IP address. An IPv6 address may include a zone."""
 _Place = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
-"""An address and a port; an IPv6 address stands in brackets."""
+"""``host:port``, with an IPv6 address in brackets."""
 
 
 class Section(Struct, frozen=True, forbid_unknown_fields=True):
-    """A table of the file; an unknown key in it is an error."""
+    """A TOML table. Unknown keys are rejected."""
 
 
 class Member(Section, frozen=True):
-    """Where one member of the cluster is reached."""
+    """The network address of a cluster member."""
 
     host: Host
     mesh_port: Port = 7000
@@ -37,16 +36,16 @@ class Member(Section, frozen=True):
 
     @property
     def place(self) -> str:
-        """The address as the log has it."""
+        """The address in the format of the consensus log."""
         return f"{self.host} {self.mesh_port} {self.consensus_port}"
 
 
 class Cluster(Section, frozen=True):
-    """The whole cluster, this node included; the same on every node when it begins.
+    """The cluster's initial membership, including this node. It must be identical on all founding nodes.
 
     Attributes:
-        join: this node is new in a cluster that is there already, and waits until its leader lets it in.
-        protocol: the protocol whose rules a new cluster has from its start. A running cluster's is in its log.
+        join: this node joins an existing cluster, and waits until the leader adds it.
+        protocol: the protocol version with which a new cluster starts. A running cluster has its version in its log.
     """
 
     name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
@@ -56,12 +55,12 @@ class Cluster(Section, frozen=True):
 
     @property
     def founding_protocol(self) -> int:
-        """``protocol``, if this node is a founder."""
+        """``protocol`` on a founding node; 1 on a joining node."""
         return 1 if self.join else self.protocol
 
 
 class Identity(Section, frozen=True):
-    """Files of this node's identity. The private key must be readable by its owner only."""
+    """This node's mTLS credentials. The private key must be readable by its owner only."""
 
     ca: Path
     certificate: Path
@@ -69,15 +68,15 @@ class Identity(Section, frozen=True):
 
 
 class Consensus(Section, frozen=True):
-    """The consensus engine, and the timing of elections. Defaults suit a LAN.
+    """The consensus engine and its election timing. The defaults suit a LAN.
 
     Attributes:
-        engine: ``p2pfl`` is this project's own; ``raftos`` is the upstream package, unsafe and installed by hand.
-        heartbeat_interval_s: between two heartbeats of the leader.
-        election_timeout_s: a follower that hears nothing for this long, plus up to as much again, stands for election.
-        period_s: how long one node may lead before it resigns (24 h in the paper).
-        raftos_secret: for the engine ``raftos`` alone, whose own cipher wants it: 32 random bytes, the same on every
-            node, readable by their owner only.
+        engine: ``p2pfl`` is the built-in engine. ``raftos`` is the upstream package: unsafe, and installed separately.
+        heartbeat_interval_s: the time between two heartbeats of the leader.
+        election_timeout_s: a follower campaigns after a random time without heartbeats, between this and twice this.
+        period_s: the time after which a leader resigns (24 h in the paper).
+        raftos_secret: only for ``raftos``: the file with its encryption key. It holds 32 random bytes, is identical on
+            all nodes, and must be readable by its owner only.
     """
 
     engine: Literal["p2pfl", "raftos"] = "p2pfl"
@@ -88,19 +87,18 @@ class Consensus(Section, frozen=True):
 
 
 class Rounds(Section, frozen=True):
-    """When a round opens and closes, and how many there are.
+    """Round timing and stopping criteria.
 
     Attributes:
-        last: the study ends after this round; None: it goes on until somebody stops it. 0: nothing is trained, and the
-            sites only judge the model that the study begins with.
-        patience: the study ends when ``watch`` has not improved for this many rounds; None: never for that reason.
-        quorum: updates needed to close at the deadline; None is a majority of the members.
-        deadline_s: after this long a round closes with what it has, if that is a quorum.
-        interval_s: from the opening of a round to the opening of the next, at least.
-        watch: the metric by which one model is better than another: one of ``measures.KNOWN``, or the task's own. For a
-            rare class take ``auroc``: a model that never finds it has a high accuracy.
-        better: for a metric of the task's own, whether a higher or a lower value is better; for those in
-            ``amounts.TOLD`` it is known.
+        last: the number of training rounds; None trains until the study is stopped. With 0, the sites only evaluate
+            the initial model.
+        patience: early stopping: end the study when ``watch`` has not improved for this many rounds. None disables it.
+        quorum: the number of updates needed to close a round at its deadline; None is a majority of the members.
+        deadline_s: the time after which a round closes with the updates received, if they reach the quorum.
+        interval_s: the minimum time between the starts of two rounds.
+        watch: the monitored metric, by which models are compared: a key of ``BUILTIN_METRICS``, or a custom metric.
+            Use ``auroc`` for imbalanced classes: a model that never predicts the rare class has a high accuracy.
+        better: the direction in which a custom metric improves. Not needed for ``REGRESSION_METRICS``.
     """
 
     last: AtLeastZero | None = None
@@ -113,8 +111,8 @@ class Rounds(Section, frozen=True):
 
     @property
     def measure(self) -> MetricSpec:
-        """The measure that compares the study's models."""
-        better = KNOWN.get(self.watch) or self.better or amounts.TOLD.get(self.watch, "higher")
+        """The monitored metric with its direction."""
+        better = KNOWN.get(self.watch) or self.better or TOLD.get(self.watch, "higher")
         return MetricSpec(self.watch, better)
 
 
@@ -123,19 +121,19 @@ SERVER_OPTIMIZERS = ("fedavgm", "fedadam", "fedyogi")
 
 
 class Aggregation(Section, frozen=True):
-    """What turns the updates of a round into a global model.
+    """The aggregation strategy and its parameters.
 
     Attributes:
-        strategy: ``mean`` is the paper's FedAvg; it and the server optimizers (``fedavgm``, ``fedadam``, ``fedyogi``)
-            trust every update. The others bear some hostile ones.
-        attackers: how many hostile updates a round may hold; those that trust bear none, whatever this says.
-        most_samples: an update that claims to stand for more training samples is refused.
-        server_learning_rate: a server optimizer's step; None is what suits it (``server_step``).
-        momentum: the share of a server optimizer's first moment that stays from round to round (beta 1).
-        second_momentum: the same of the second moment, of ``fedadam`` and ``fedyogi`` (beta 2).
-        tau: what these two add to the second moment's root: the smaller, the more each number has a pace of its own.
-        most_drop: if a model is worse than the best one by more than this, in the metric that ``rounds.watch`` names,
-            the cluster goes back to the best one; 1: never.
+        strategy: ``mean`` is FedAvg, as in the paper. It and the server optimizers (``fedavgm``, ``fedadam``,
+            ``fedyogi``) trust every update. The others are robust to a number of poisoned updates.
+        attackers: the number of poisoned updates per round to tolerate. Only robust strategies use it.
+        most_samples: an update that claims more training samples than this is rejected.
+        server_learning_rate: the server optimizer's step size; None selects the strategy's default.
+        momentum: the decay rate of the server optimizer's first moment (beta 1).
+        second_momentum: the decay rate of the second moment in ``fedadam`` and ``fedyogi`` (beta 2).
+        tau: added to the square root of the second moment. Smaller values make the per-parameter steps more adaptive.
+        most_drop: the cluster rolls back to the best model if a new one is worse by more than this, in the metric
+            ``rounds.watch``. 1 disables automatic rollback.
     """
 
     strategy: StrategyName = "mean"
@@ -149,25 +147,25 @@ class Aggregation(Section, frozen=True):
 
     @property
     def bears(self) -> int:
-        """How many hostile updates of a round the strategy bears."""
+        """The number of poisoned updates per round that the strategy tolerates."""
         return 0 if self.strategy in ("mean", *SERVER_OPTIMIZERS) else self.attackers
 
     @property
     def least_updates(self) -> int:
-        """With fewer updates the strategy can't bear its attackers: no round closes with fewer.
+        """The minimum number of updates that the strategy needs to tolerate its attackers. No round closes with fewer.
 
-        More than half must be honest; Krum wants n >= 2f + 3 (Blanchard et al. 2017).
+        A majority must be honest; Krum requires n >= 2f + 3 (Blanchard et al. 2017).
         """
         return 2 * self.bears + (3 if self.strategy == "krum" else 1)
 
     @property
     def server_step(self) -> float:
-        """The server learning rate. Without one: 1 for FedAvgM, whose paper has none, and 0.01 for the adaptive two."""
+        """The server learning rate. Defaults to 1 for FedAvgM (its paper has none), and to 0.01 otherwise."""
         return self.server_learning_rate or (1.0 if self.strategy == "fedavgm" else 0.01)
 
     @property
     def unused(self) -> tuple[str, ...]:
-        """The server optimizers' keys that are set, and that the strategy does not use."""
+        """The server optimizer keys that differ from their defaults, but that the strategy ignores."""
         keys = ("server_learning_rate", "momentum", "second_momentum", "tau")
         used = {"fedavgm": keys[:2], "fedadam": keys, "fedyogi": keys}.get(self.strategy, ())
         defaults = Aggregation()
@@ -175,13 +173,14 @@ class Aggregation(Section, frozen=True):
 
 
 class Models(Section, frozen=True):
-    """Which models of each study stay on this node's disk; the best and the newest always do. A rollback can only go to
-    one that is there.
+    """The retention policy for each study's models on this node's disk.
+
+    The best and the newest model are always retained. A rollback can only target a retained model.
 
     Attributes:
-        keep: how many of the newest models; at least the head, and one to go back to.
-        hourly: one model an hour, for this many hours.
-        daily: one model a day, for this many days.
+        keep: the number of most recent models; at least the head and one rollback target.
+        hourly: retain one model per hour, for this many hours.
+        daily: retain one model per day, for this many days.
     """
 
     keep: Annotated[int, Meta(ge=2, le=10_000)] = 8
@@ -190,10 +189,10 @@ class Models(Section, frozen=True):
 
 
 class Training(Section, frozen=True):
-    """How every site trains: Adam on mini-batches.
+    """Hyperparameters of local training (Adam on mini-batches), the same at every site.
 
     Attributes:
-        proximal: mu of FedProx: how strongly the weights are held near the base model's; 0 is FedAvg.
+        proximal: FedProx's mu, the weight of the penalty on the distance to the base model. 0 is FedAvg.
     """
 
     learning_rate: Positive = 1e-3
@@ -204,14 +203,14 @@ class Training(Section, frozen=True):
 
 
 class Machine(Section, frozen=True):
-    """What training may take of this machine.
+    """The resources that training may use on this machine.
 
     Attributes:
-        device: ``auto`` takes the first CUDA device if there is one.
-        checkpoint_s: the least time between two checkpoints, from which a training goes on after a restart; 0: no
+        device: ``auto`` selects the first CUDA device if there is one.
+        checkpoint_s: the minimum time between checkpoints, from which training resumes after a restart. 0 disables
             checkpoints.
-        hours: when this site may train, such as ``22:00-06:00`` or ``Sat-Sun 00:00-24:00`` (``words.hours``), by the
-            machine's local time; empty: always.
+        hours: the windows of local time in which this site may train, such as ``22:00-06:00`` or
+            ``Sat-Sun 00:00-24:00`` (``appliance.common.training_hours``). Empty means always.
     """
 
     threads: AtLeastOne = 1
@@ -221,17 +220,16 @@ class Machine(Section, frozen=True):
 
 
 class TaskSettings(Section, frozen=True):
-    """What is learned.
+    """The learning task of a study.
 
     Attributes:
-        name: ``ann`` (the paper's network), ``cnn`` or ``tabular``; what an installed plug-in is called; or
-            ``module:factory``.
-        data: each site says in its ``node.toml`` what this name means there (``[data.NAME]``).
-        code: the SHA-256 of a plug-in's source: a site's trainer runs no other code. Built-in tasks need none.
-        packages: the versions of Python packages on which the result depends, by name.
-        files: the SHA-256 of files that the task reads, such as pretrained weights, by their names in the folder of
-            the task's code.
-        options: settings for the task itself.
+        name: ``ann`` (the paper's network), ``cnn``, ``tabular``, an installed plug-in's name, or ``module:factory``.
+        data: the dataset's name, which each site maps to its own data in ``node.toml`` (``[data.NAME]``).
+        code: the SHA-256 of a plug-in's source. A site's trainer runs no other code. Built-in tasks need none.
+        packages: the required versions of the Python packages that affect the result, by name.
+        files: the SHA-256 of each file that the task reads, such as pretrained weights, by its name in the task's
+            code directory.
+        options: task-specific settings.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
@@ -243,19 +241,20 @@ class TaskSettings(Section, frozen=True):
 
 
 class Data(Section, frozen=True):
-    """What a data set's name means at this site.
+    """This site's source for a named dataset.
 
     Attributes:
-        source: ``digits`` (ships with the package), ``mnist`` (a folder with the IDX files in ``MNIST/raw``) or
-            ``table`` (a CSV or Parquet file); a plug-in may read something else.
-        path: the folder of ``mnist``, the file of ``table``.
-        held_out: another file of ``table``, with the rows that models are judged by; None: some rows of ``path``.
-        shard: which of ``shards`` parts is this node's, from 0.
-        alpha: None for IID shards; else the concentration of a Dirichlet distribution over labels (small: very skewed).
-        seed: of the split; the same on every node.
-        epsilon: how much all studies together may tell of any single row; None: there is no such limit.
-        columns: of ``table``: what the file calls a study's column; false: this site has no such column.
-        values: of ``table``: what the file's codes in a study's column mean.
+        source: ``digits`` (bundled), ``mnist`` (a directory with the IDX files in ``MNIST/raw``) or ``table`` (a CSV or
+            Parquet file). A plug-in may read other formats.
+        path: the directory for ``mnist``, the file for ``table``.
+        held_out: for ``table``, a separate file with the validation set. None holds out some rows of ``path``.
+        shard: the zero-based index of this node's partition, out of ``shards``.
+        alpha: the concentration of the Dirichlet distribution over labels for non-IID shards (smaller is more skewed).
+            None gives IID shards.
+        seed: the seed of the partitioning; must be the same on every node.
+        epsilon: the dataset's total privacy budget across all studies; None is unlimited.
+        columns: for ``table``, maps a study's column to its name in the file, or to false if the site lacks it.
+        values: for ``table``, maps the file's codes in a column to the study's values.
     """
 
     source: Literal["digits", "mnist", "table"] = "digits"
@@ -271,15 +270,16 @@ class Data(Section, frozen=True):
 
 
 class Envelopes(Section, frozen=True):
-    """Sealing of messages.
+    """Settings for envelope encryption.
 
     Attributes:
-        seal: what wraps an envelope's content key; the same on every node. ``rsa+mlkem768`` stays closed until both RSA
-            and ML-KEM-768 are broken, so that messages recorded today stay sealed against quantum computers.
-        rsa_bits: size of a leader's key. Keys that live for one answer or for one round's tokens have 2048.
-        key_rounds: a leader takes a fresh key after this many rounds.
-        pool: how many keys for answers and tokens are made ahead.
-        max_message_mib: the largest mesh message that is accepted or sent.
+        seal: the scheme that wraps an envelope's content key; must be the same on every node. The hybrid
+            ``rsa+mlkem768`` is secure unless both RSA and ML-KEM-768 are broken, which protects traffic recorded today
+            against future quantum computers.
+        rsa_bits: the size of the leader key. Reply keys and per-round token keys have 2048 bits.
+        key_rounds: the number of rounds after which the leader rotates its key.
+        pool: the number of reply keys and token keys that are generated in advance.
+        max_message_mib: the size limit for mesh messages, both sent and received.
     """
 
     seal: Literal["rsa", "rsa+mlkem768"] = "rsa"
@@ -290,15 +290,15 @@ class Envelopes(Section, frozen=True):
 
 
 class Delivery(Section, frozen=True):
-    """How an update gets to the leader, which must not learn whose it is.
+    """Anonymous delivery of updates: the leader must not learn which site sent which update.
 
     Attributes:
-        mode: at the end of its way along some peers an envelope goes to the leader alone (``direct``), or to every
-            node (``broadcast``, as in the paper).
-        window_s: when all nodes have finished training, or shortly before the deadline, each update is sent at a random
-            moment within this time. 0: each is sent when it is finished, and its time may tell the leader whose it is.
-        compression: how updates are encoded. ``float32`` is exact; the others round the difference to the base model,
-            and make up for it in the next round.
+        mode: the last peer on the anonymous route sends the envelope to the leader only (``direct``), or to all nodes
+            (``broadcast``, as in the paper).
+        window_s: once all nodes have finished training, or shortly before the deadline, each update is sent at a random
+            time within this window. With 0, it is sent as soon as it is ready, and its timing may reveal its sender.
+        compression: the encoding of updates. ``float32`` is lossless. The others quantize the difference to the base
+            model, with error feedback in the next round.
     """
 
     mode: Literal["direct", "broadcast"] = "direct"
@@ -308,21 +308,21 @@ class Delivery(Section, frozen=True):
 
 ExchangeName = Literal["sealed", "sum"]
 LEAST_UPDATES = 3
-"""With two updates in a model, the author of each can calculate the other one."""
+"""If a model aggregates only two updates, each of the two sites can derive the other's."""
 
 
 class Privacy(Section, frozen=True):
-    """What others may learn about a site's rows.
+    """Secure aggregation and differential privacy settings.
 
     Attributes:
-        exchange: ``sealed``: the leader opens each site's update. ``sum``: nobody sees a single update, only the sum
-            of a round's (docs/privacy.md).
+        exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which reveals only the sum
+            of a round's updates (docs/privacy.md).
         trusted_sites: the sites trust each other, so a round may close with one or two updates.
-        colluding: how many members may work together to read another one's update, with ``sum``. One of them may lead,
-            and say different things to different members.
-        lying: has no effect: ``colluding`` covers it. Studies stored by earlier versions have it.
-        epsilon: how much all models of the study together may tell of any single row; None: there is no such limit.
-        delta: the chance that they tell more than that.
+        colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
+            may be the leader, and may equivocate.
+        lying: ignored, since ``colluding`` covers it. It occurs in studies stored by earlier releases.
+        epsilon: the differential privacy budget per row for all models of the study; None disables it.
+        delta: the delta of (epsilon, delta)-differential privacy.
     """
 
     exchange: ExchangeName = "sealed"
@@ -334,16 +334,17 @@ class Privacy(Section, frozen=True):
 
     @property
     def least_updates(self) -> int:
-        """No round closes with fewer."""
+        """The minimum number of updates that privacy requires. No round closes with fewer."""
         return 1 if self.trusted_sites else max(LEAST_UPDATES, self.colluding + 2)
 
     def threshold(self, members: int, liars: int = 0) -> int:
-        """Return how many of ``members`` must help to open a sum; fewer learn nothing.
+        """Return the Shamir threshold: the number of members needed to unmask a sum. Fewer learn nothing.
 
-        Only one sum of each round may be opened: two sums of different sites tell what a single site has. If consensus
-        bears as many ``liars`` as may collude, it commits one sum of a round, and honest members open no other. Else a
-        lying leader can name different sums to different members, and its accomplices help to open all. So an opening
-        takes these and more than half of all others, unless every sum has all updates.
+        Only one sum per round may be unmasked, because the difference of two sums over different cohorts reveals a
+        single update. If consensus tolerates at least ``colluding`` Byzantine nodes, it commits one sum per round, and
+        honest members unmask no other. Otherwise an equivocating leader can show different sums to different members,
+        and the colluders help to unmask all of them. The threshold then counts the colluders plus a majority of the
+        other members, unless every sum includes all updates.
         """
         if self.colluding <= liars:
             return self.colluding + 1
@@ -352,12 +353,12 @@ class Privacy(Section, frozen=True):
 
 
 class StudiesSettings(Section, frozen=True):
-    """What this site takes part in.
+    """This site's policy for taking part in studies.
 
     Attributes:
-        accept: ``ask``: in the studies that its operator approves; ``all``: in every study that a member starts.
-        code: the folder with the modules of tasks that are not installed as packages.
-        first: a study file. A cluster that never had a study starts this one by itself.
+        accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts.
+        code: the directory with the modules of tasks that are not installed as packages.
+        first: a study file, which is started automatically if the cluster has never had a study.
     """
 
     accept: Literal["ask", "all"] = "ask"
@@ -366,11 +367,11 @@ class StudiesSettings(Section, frozen=True):
 
 
 class Operator(Section, frozen=True):
-    """How people and monitoring reach this node.
+    """The endpoints for operators and monitoring.
 
     Attributes:
-        port: on loopback, for the console and all that may be read.
-        metrics: address and port, such as ``0.0.0.0:9464``, that serve /metrics and /healthz, and nothing else.
+        port: the loopback port for the console and the read-only API.
+        metrics: an address such as ``0.0.0.0:9464``, which serves only /metrics and /healthz.
     """
 
     port: Port = 7002
@@ -378,6 +379,6 @@ class Operator(Section, frozen=True):
 
 
 class Logging(Section, frozen=True):
-    """What is logged to standard error."""
+    """Settings for logging to standard error."""
 
     level: Literal["debug", "info", "warning", "error"] = "info"

@@ -1,4 +1,4 @@
-"""A study: one thing that the cluster learns together, as its file says it."""
+"""The definition of a study (one federated training job), and its validation."""
 
 import hashlib
 import math
@@ -8,9 +8,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from appliance.common import metrics as amounts
 from appliance.common.ids import Digest, StudyName
-from appliance.common.metrics import KNOWN
+from appliance.common.metrics import KNOWN, TOLD, told
 from appliance.common.model_metadata import Classes, MetricNames
 from appliance.common.settings import (
     LEAST_UPDATES,
@@ -25,21 +24,21 @@ from appliance.common.settings import (
 )
 
 LONGEST_BYTES = 16 * 1024
-"""The longest encoded study: it is in the consensus log, and sent to each new member."""
+"""The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
 _TRUST = (
-    ": with fewer, one site could calculate another's update. If the sites trust each other, say so: "
+    ": with fewer, one site could derive another's update. If the sites trust each other, set "
     "privacy.trusted_sites = true"
 )
 MOST_LEVELS = 8
-"""Of nested tables and lists in ``task.options``."""
+"""The nesting limit for tables and lists in ``task.options``."""
 
 
 class Study(Section, frozen=True):
-    """A study file: everything that must be equal at all sites.
+    """The content of a study file: all settings that must be the same at every site.
 
     Attributes:
-        initial: the model to begin with: a safetensors file, or ``study:NAME`` for the best model of another study.
-            None: a fresh network.
+        initial: the initial model: a safetensors file, or ``study:NAME`` for the best model of another study. None
+            starts from a newly initialized network.
     """
 
     name: StudyName
@@ -59,26 +58,26 @@ class Study(Section, frozen=True):
 
     @property
     def only_judges(self) -> bool:
-        """Whether the sites say how good a finished model is, and train nothing."""
+        """Whether the sites only evaluate an existing model, without training."""
         return self.rounds.last == 0
 
     def updates_needed(self, members: int) -> int:
-        """Return how many updates each round needs in a cluster of ``members``: a majority, or what the study says.
+        """Return the number of updates that a round needs: ``rounds.quorum``, or a majority of ``members``.
 
-        It is never less than the strategy and the sites' privacy need, even when members are removed.
+        It is never below the minimum for the strategy and for privacy, even after members are removed.
         """
         return max(self.rounds.quorum or members // 2 + 1, self.aggregation.least_updates, self.privacy.least_updates)
 
 
 class FirstModel(Struct, frozen=True, forbid_unknown_fields=True):
-    """The model with which a study begins, made at the site that starts it.
+    """Metadata of a study's initial model, which the site that starts the study creates.
 
     Attributes:
-        task: the fingerprint of what the study learns.
-        classes: how many classes it tells apart; 0 if the task is not a classification.
-        columns: how many columns the sites sum up before the first training (``appliance.aggregation.column_statistics``).
-        model_bytes: length of the study's models.
-        metrics: the names of the task's own metrics.
+        task: the task's fingerprint.
+        classes: the number of classes; 0 if the task is not classification.
+        columns: the number of columns in the statistics round (``appliance.aggregation.column_statistics``).
+        model_bytes: the size of the study's serialized models.
+        metrics: the names of the task's custom metrics.
     """
 
     digest: Digest
@@ -90,18 +89,20 @@ class FirstModel(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def can_sum(study: Study, members: int) -> bool:
-    """Tell whether a cluster of so many members could learn the same with ``privacy.exchange = "sum"``."""
+    """Return whether the study could use secure aggregation in a cluster of this size."""
     privacy = msgspec.structs.replace(study.privacy, exchange="sum")
     summed = msgspec.structs.replace(study, privacy=privacy, delivery=Delivery())
     return members >= LEAST_UPDATES and not problem_of(summed, members)
 
 
 def problem_of(study: Study, members: int | None = None) -> str:
-    """Return why a well-typed study can't work in a cluster of ``members``; empty if it can."""
+    """Return the first semantic error of a well-typed study in a cluster of ``members``; empty if it is valid."""
     return next(_problems(study, members), "")
 
 
 def _problems(study: Study, members: int | None) -> Iterator[str]:
+    # The messages that do not depend on ``members``, here and in the helpers below, must stay byte for byte. If an
+    # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     least = aggregation.least_updates
     if members is not None and (needed := study.updates_needed(members)) > members:
@@ -148,7 +149,7 @@ def _problems_of_sums(study: Study, members: int | None) -> Iterator[str]:
         yield 'delivery: has no effect with privacy.exchange = "sum"; remove this section'
     if members is not None and (needed := privacy.threshold(members)) > members:
         yield (
-            f"privacy.colluding: to open a sum, {needed} members must help, and the cluster has only {members}; "
+            f"privacy.colluding: unmasking a sum needs {needed} members, and the cluster has only {members}; "
             "lower privacy.colluding"
         )
 
@@ -156,7 +157,7 @@ def _problems_of_sums(study: Study, members: int | None) -> Iterator[str]:
 def _problems_of_measures(rounds: Rounds) -> Iterator[str]:
     if rounds.watch in KNOWN and rounds.better:
         yield f"rounds.better: has no effect on {rounds.watch}; remove this key"
-    known = {**KNOWN, **amounts.TOLD}
+    known = {**KNOWN, **TOLD}
     if rounds.watch not in known and not rounds.better:
         yield (
             f"rounds.watch: {rounds.watch} is not one of {', '.join(known)}; if it is the task's own metric, say which "
@@ -165,11 +166,11 @@ def _problems_of_measures(rounds: Rounds) -> Iterator[str]:
 
 
 def problem_with_first(study: Study, first: FirstModel) -> str:
-    """Return why a study can't begin with its first model, or can't use ``rounds.watch`` with it; empty if it can."""
+    """Return the error if the initial model does not suit the study or ``rounds.watch``; otherwise an empty string."""
     if study.only_judges and first.columns:
-        return "initial: nobody has trained this model yet, so it can't be judged"
+        return "initial: this model is untrained, so it can't be evaluated"
     watch = study.rounds.watch
-    has = ["loss", *(KNOWN if first.classes else ("accuracy",)), *amounts.told(first.metrics)]
+    has = ["loss", *(KNOWN if first.classes else ("accuracy",)), *told(first.metrics)]
     if watch in has:
         return ""
     return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(has))}"
@@ -183,7 +184,7 @@ def _problems_of_budgets(rounds: Rounds) -> Iterator[str]:
 
 
 def _is_plain(value: object, levels: int) -> bool:
-    """Tell whether a value is the same in every encoding on its way to the sites."""
+    """Return whether a value survives every encoding used between the sites unchanged, and is not nested too deeply."""
     if isinstance(value, dict | list):
         inner = [*value, *value.values()] if isinstance(value, dict) else value
         return levels > 0 and all(_is_plain(each, levels - 1) for each in inner)

@@ -1,10 +1,10 @@
-"""Text that other people wrote, as it may go to a terminal or a log."""
+"""Sanitizes untrusted text for terminals and logs."""
 
 
 def shown(text: str) -> str:
-    """Return a text in one line, in which control codes are visible and have no effect: ``\\x1b`` for escape.
+    """Return the text as one line, with non-printable characters escaped: ESC becomes ``\\x1b``.
 
-    So are characters that change the direction of writing, and unusual spaces.
+    This covers control codes, bidirectional overrides and unusual whitespace.
     """
     if text.isprintable():
         return text

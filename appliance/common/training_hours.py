@@ -1,4 +1,4 @@
-"""Training hours: windows of the week by the clock on the wall, as the settings write them."""
+"""Parses and evaluates training hours: weekly windows of local wall-clock time."""
 
 import re
 from dataclasses import dataclass
@@ -16,34 +16,33 @@ _WINDOW = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """In minutes: when a window begins, from Monday 00:00, and how long it lasts, which may be beyond Sunday's end."""
+    """A start (from Monday 00:00) and a length, both in minutes. A window may wrap around the end of the week."""
 
     begin: int
     length: int
 
 
 class Hours:
-    """When something may be done; without any window: always.
+    """A weekly schedule. A schedule without windows is always open.
 
-    A window follows the clock on the wall. So a change to or from summer time shortens or lengthens it by the time that
-    the clock skips or repeats.
+    Windows follow the wall clock, so a daylight saving change shortens or lengthens the window in which it occurs.
     """
 
     def __init__(self, texts: tuple[str, ...]) -> None:
-        """Raises ValueError, with what is allowed, if one of the texts is not a valid window."""
+        """Parse the windows. Raises ValueError, which describes the allowed format, if one is invalid."""
         self._windows = [window for text in texts for window in _parse(text)]
 
     def is_open(self, minute: int) -> bool:
-        """Tell whether a minute of the week is within a window."""
+        """Return whether a minute of the week is within a window."""
         return not self._windows or any((minute - each.begin) % WEEK < each.length for each in self._windows)
 
     def opens_in(self, minute: int) -> int:
-        """Return how many minutes after ``minute``, on the wall, the next window begins."""
+        """Return the wall-clock minutes from ``minute`` to the start of the next window."""
         return min(((each.begin - minute) % WEEK for each in self._windows), default=0)
 
 
 def in_words(minute: int, wait: int) -> str:
-    """Return the moment ``wait`` minutes after ``minute``: "22:00" if that is unmistakable, else "Sat 22:00"."""
+    """Format the time ``wait`` minutes after ``minute``: "22:00" within the next 24 hours, otherwise "Sat 22:00"."""
     day, rest = divmod((minute + wait) % WEEK, DAY)
     time = f"{rest // 60:02}:{rest % 60:02}"
     return time if wait < DAY else f"{DAYS[day]} {time}"
@@ -55,13 +54,13 @@ def _parse(text: str) -> list[Window]:
         raise ValueError(f'"{text}" {ALLOWED}')
     begin, end = _minutes(found["begin"]), _minutes(found["end"])
     if begin == end:
-        raise ValueError(f'"{text}" begins when it ends; the whole day is "00:00-24:00"')
+        raise ValueError(f'"{text}" has the same start and end; for the whole day, use "00:00-24:00"')
     length = (end - begin) % DAY or DAY
     return [Window(day * DAY + begin, length) for day in _days(found["first"], found["last"])]
 
 
 def _days(first: str | None, last: str | None) -> list[int]:
-    """Return the days on which a window begins: all, one, or those from one to another, across Sunday if need be."""
+    """Return the days on which a window starts: all, one, or a range, which may wrap around the end of the week."""
     if first is None:
         return list(range(7))
     begin, end = DAYS.index(first), DAYS.index(last or first)

@@ -1,13 +1,13 @@
-"""What messages of more than one module are made of."""
+"""The base class and field types shared by the message modules."""
 
 from typing import Annotated
 
 from msgspec import Meta, Struct
 
 ReplySecret = Annotated[bytes, Meta(min_length=32, max_length=32)]
-"""Random bytes, to which the answer is sealed, beside a reply key if there is one. Only in envelopes to the leader."""
+"""A random secret under which the reply is encrypted, in addition to any reply key. Sent only in leader envelopes."""
 ExchangeKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
-"""An X25519 public key (RFC 7748), used for one agreement."""
+"""An ephemeral X25519 public key (RFC 7748), used for one key agreement."""
 
 
 class Message(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
@@ -15,5 +15,5 @@ class Message(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
 
 
 def wire_tag(kind: type[Struct]) -> str:
-    """Return the name that a struct has on the wire and in the log, whatever its class is called."""
+    """Return a struct's tag on the wire and in the log, which is independent of its class name."""
     return str(kind.__struct_config__.tag)

@@ -1,4 +1,4 @@
-"""What the entries of the consensus log say."""
+"""Decodes the application payloads of consensus log entries."""
 
 import msgspec
 
@@ -14,16 +14,16 @@ _whole_decoder = msgspec.msgpack.Decoder(GlobalModel | MaskedSum | CommittedChan
 
 
 def read_entry(data: bytes) -> Said:
-    """Return what an entry says. Raises RemoteError if this version can't read it."""
+    """Decode an entry's payload. Raises RemoteError if this release can't read it."""
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("no entry that this version knows") from None
+        raise RemoteError("malformed or unknown log entry") from None
 
 
 def read_whole(data: bytes) -> GlobalModel | MaskedSum | CommittedChange:
-    """Return what parts that were put together say. Raises RemoteError if this version can't read it."""
+    """Decode a payload reassembled from ``LegacyEntryPart``s. Raises RemoteError if this release can't read it."""
     try:
         return _whole_decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("parts of nothing that this version knows") from None
+        raise RemoteError("malformed or unknown multi-part log entry") from None

@@ -1,11 +1,13 @@
-"""The typed messages of the mesh, and their encoding (msgpack).
+"""Mesh messages and their msgpack encoding.
 
-What every node may read travels as it is (``MeshMessage``). What the leader says to all is signed with its node
-certificate (``SignedStatement`` around ``LeaderStatement``). What only one recipient may read is the content of an envelope
-(``ToLeader`` and ``ToParticipant``; the envelope itself is a ``EnvelopeMessage``). Paper: "all messages are broadcast; an
-encrypted one only its recipient can read".
+There are three groups:
 
-What may be as large as a model is the last field of its message, and encoded without a copy (``words.parts``).
+- ``MeshMessage``: readable by any node that receives it.
+- ``LeaderStatement``: a broadcast of the leader, signed with its node key and wrapped in a ``SignedStatement``.
+- ``ToLeader`` and ``ToParticipant``: encrypted for one recipient and wrapped in an ``EnvelopeMessage``. Paper: "all
+  messages are broadcast; an encrypted one only its recipient can read".
+
+A model-sized field is always the last one of its message, and is encoded without a copy (``appliance.common.buffers``).
 """
 
 from typing import Annotated, Literal, TypeVar
@@ -36,7 +38,7 @@ T = TypeVar("T")
 
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PublicKey = Annotated[bytes, Meta(min_length=256, max_length=2048)]
-"""Encoded as ``appliance.crypto.envelope.keys`` says."""
+"""In the encoding of ``appliance.crypto.envelope.keys``."""
 Count = Annotated[int, Meta(ge=0, le=100_000)]
 Reason = Annotated[str, Meta(max_length=300)]
 Seconds = Annotated[float, Meta(ge=0.0, le=1e9)]
@@ -45,15 +47,15 @@ ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}\Z")]
 SoftwareVersion = Annotated[str, Meta(pattern=r"^[0-9][0-9A-Za-z.+-]{0,39}\Z")]
 Bytes = Annotated[int, Meta(ge=0, lt=2**62)]
 TokenBytes = Annotated[bytes, Meta(min_length=256, max_length=512)]
-"""A number below the modulus of the round's token key, big-endian, as long as the modulus (RFC 9474)."""
+"""A big-endian integer below the modulus of the round's token key, with the length of the modulus (RFC 9474)."""
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-# --- what the leader says to all, signed -----------------------------------------------------------------------------
+# --- signed leader statements -----------------------------------------------------------------------------------------
 
 
 class LeaderKeyAnnouncement(Message, frozen=True, tag="Announcement"):
-    """The leader's fresh public key, to which everything for it is sealed."""
+    """The leader's current public key, to which all envelopes for the leader are sealed."""
 
     cluster: str
     leader: NodeName
@@ -63,13 +65,13 @@ class LeaderKeyAnnouncement(Message, frozen=True, tag="Announcement"):
 
 
 class SealingParameters(Struct, frozen=True, forbid_unknown_fields=True):
-    """How the updates of a round are to be sealed.
+    """A round's parameters for the sealed exchange.
 
     Attributes:
-        token_key: the leader's key for the tokens of this round alone, RSA.
-        deliver: finished updates may be sent now. False while others still train: the time of an update sent at once
-            would tell the leader whose it is.
-        encoding: the one encoding of all updates of this round, so that their lengths tell nothing.
+        token_key: the leader's RSA key for this round's blind tokens.
+        deliver: whether finished updates may be sent. False while other sites still train, because the timing of an
+            update would reveal its sender.
+        encoding: the encoding that all updates of the round must use, so that their sizes reveal nothing.
     """
 
     token_key: PublicKey
@@ -78,16 +80,16 @@ class SealingParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RoundAnnouncement(Message, frozen=True, tag="Opening"):
-    """A round of a study is open on a base model; repeated each second or so with the round's progress.
+    """Announces an open round and its base model. Rebroadcast about once per second, with the round's progress.
 
     Attributes:
-        accepted: updates counted so far.
-        expected: updates that can come.
-        absent: the members from which no update can come, and why.
-        training: the members that have not finished their updates.
-        quorum: updates needed to close at the deadline.
-        deadline_s: seconds left until the deadline when this was sent.
-        sealed: the terms of the sealed exchange; None if the updates will be summed.
+        accepted: the number of updates accepted so far.
+        expected: the total number of updates that the leader expects.
+        absent: the members that can't send an update, with their reasons.
+        training: the members that are still training.
+        quorum: the number of updates needed to close the round at its deadline.
+        deadline_s: the time left until the deadline when this message was sent.
+        sealed: the parameters of the sealed exchange; None with secure aggregation.
     """
 
     cluster: str
@@ -109,14 +111,15 @@ class RoundAnnouncement(Message, frozen=True, tag="Opening"):
 
 
 class ModelProposal(Message, frozen=True, tag="Proposed"):
-    """An aggregated model, or a locked sum, that a quorum must store before it is committed (invariant 3).
+    """Proposes an aggregated model or a masked sum, which a quorum must store before it is committed (invariant 3).
 
-    The bytes may travel beside it (``SignedStatement.body``): a model's are sealed under the round key that came with each
-    receipt, a locked sum's are not. A node that can't use the bytes asks for them by digest.
+    The bytes may be attached as ``SignedStatement.body``. A model is encrypted under the round key from the receipts;
+    a masked sum is not encrypted. A node that can't use the attached bytes fetches them by digest.
 
     Attributes:
-        kind: ``model``: what the leader made of the round's updates. ``sum``: their locked sum. ``opened``: what each
-            member makes of a committed sum itself. ``earlier``: a model committed before, or the study's first.
+        kind: ``model``: the leader's aggregate of the round's updates. ``sum``: their masked sum. ``opened``: the model
+            that each member computes itself by unmasking a committed sum. ``earlier``: a previously committed model,
+            or the initial model.
     """
 
     cluster: str
@@ -130,17 +133,17 @@ class ModelProposal(Message, frozen=True, tag="Proposed"):
 
 LeaderStatement = LeaderKeyAnnouncement | RoundAnnouncement | Cohort | ModelProposal
 
-# --- what every node may read ----------------------------------------------------------------------------------------
+# --- messages readable by any node ------------------------------------------------------------------------------------
 
 
 class SignedStatement(Message, frozen=True, tag="Signed"):
-    """A leader's statement with the signature of its node certificate over ``payload``.
+    """A leader statement, signed with the key of the leader's node certificate.
 
     Attributes:
         payload: an encoded ``LeaderStatement``.
-        certificate: the signer's certificate, DER.
-        signature: ECDSA P-256 with SHA-256.
-        body: for a ``ModelProposal``, the bytes that it names, or empty; authenticated by the digest in the payload.
+        certificate: the signer's certificate (DER).
+        signature: ECDSA P-256 with SHA-256, over ``payload``.
+        body: for a ``ModelProposal``, the proposed bytes, or empty. The digest in the payload authenticates them.
     """
 
     payload: Annotated[bytes, Meta(max_length=65_536)]
@@ -150,13 +153,13 @@ class SignedStatement(Message, frozen=True, tag="Signed"):
 
 
 class EnvelopeMessage(Message, frozen=True, tag="Sealed"):
-    """An envelope. Its header has the id of the key that opens it; nothing in it names the sender."""
+    """An encrypted envelope. Its header identifies the recipient's key; nothing in it identifies the sender."""
 
     envelope: memoryview
 
 
 class ModelStoredAck(Message, frozen=True, tag="Stored"):
-    """The sender holds these model bytes durably (answer to a ``ModelProposal``)."""
+    """Acknowledges a ``ModelProposal``: the sender has stored the model durably."""
 
     term: Term
     round: Round
@@ -164,7 +167,7 @@ class ModelStoredAck(Message, frozen=True, tag="Stored"):
 
 
 class Participation(Message, frozen=True, tag="Participation"):
-    """The answer to each ``RoundAnnouncement``: why the leader should not wait for the sender's update; None if it should."""
+    """The reply to each ``RoundAnnouncement``. ``absence`` is None if the leader should expect the sender's update."""
 
     term: Term
     round: Round
@@ -172,10 +175,10 @@ class Participation(Message, frozen=True, tag="Participation"):
 
 
 class UpdateReady(Message, frozen=True, tag="Finished"):
-    """The sender's update for a round is finished, and waits until all may be sent.
+    """Reports that the sender's update for a round is ready, and is held until delivery begins.
 
     Attributes:
-        epsilon: how much the study has told of any single row of this site, this update included; 0 without a budget.
+        epsilon: the privacy budget that the study has spent at this site, including this update; 0 without a budget.
     """
 
     term: Term
@@ -184,23 +187,23 @@ class UpdateReady(Message, frozen=True, tag="Finished"):
 
 
 class ShutdownNotice(Message, frozen=True, tag="Leaving"):
-    """The sender stops, and says why, so that the others need not guess."""
+    """Reports that the sender is shutting down, with the reason."""
 
     reason: Literal["stopped", "disk"]
 
 
 class NodeReport(Message, frozen=True, tag="Condition"):
-    """What the sender reports about itself, for the operators of all sites.
+    """A node's status report, shown to the operators of all sites.
 
     Attributes:
-        cluster: the name in its configuration.
-        version: of its software.
-        at: its wall clock.
-        certificate_ends: when its certificate expires.
-        disk_free, disk_total: of the disk with its state folder; 0 if the system does not tell.
-        lacks: why its site can't train at present, whether a round is open or not. If too many sites lack something, no
-            leader could end a round, so the members keep theirs.
-        is_service: systemd runs it as the installed service, so the commands for services work there.
+        cluster: the cluster name in the node's configuration.
+        version: its software version.
+        at: its wall-clock time.
+        certificate_ends: the expiry time of its certificate.
+        disk_free, disk_total: bytes on the disk that holds its state directory; 0 if unavailable.
+        lacks: the component whose failure keeps the site from training, whether or not a round is open. If too many
+            sites report one, no leader could complete a round, so the members do not replace the current leader.
+        is_service: the node runs as the installed systemd service, so service commands apply to it.
     """
 
     cluster: ClusterName
@@ -214,9 +217,9 @@ class NodeReport(Message, frozen=True, tag="Condition"):
 
 
 class DirectModelRequest(Message, frozen=True, tag="ModelWanted"):
-    """The sender lacks a model's bytes. It is the leader, or a member without which a new leader can't commit anything.
+    """Requests a model from a peer. The sender is the leader, or a member that a new leader needs in order to commit.
 
-    A node that is asked and has the bytes seals them to this fresh key.
+    A peer that has the model seals it to the ephemeral ``public_key``.
     """
 
     digest: Digest
@@ -224,27 +227,27 @@ class DirectModelRequest(Message, frozen=True, tag="ModelWanted"):
 
 
 class ResignRequest(Message, frozen=True, tag="ResignWanted"):
-    """An operator asks the leader of this term to hand over."""
+    """An operator's request that the leader of this term transfer leadership."""
 
     term: Term
 
 
 class ForwardedRequest(Message, frozen=True, tag="Asked"):
-    """An operator of the sender asks for what only the leader can do; repeated until it answers."""
+    """An operator's request, forwarded to the leader for execution. Retried until the leader replies."""
 
     id: RequestId
     request: Request | SignedRequest
 
 
 class ForwardedReply(Message, frozen=True, tag="Answered"):
-    """The leader's answer: why it refuses; empty if the request is done."""
+    """The reply to a ``ForwardedRequest``. ``refusal`` is the reason for a rejection, or empty on success."""
 
     id: RequestId
     refusal: Reason
 
 
 class UpgradeWanted(Message, frozen=True, tag="UpgradeWanted"):
-    """The leader asks a member to sign a protocol."""
+    """The leader's request that a member sign an ``AcceptProtocol`` for a protocol version."""
 
     term: Term
     protocol: ProtocolNumber
@@ -258,26 +261,26 @@ class UpgradeSigned(Message, frozen=True, tag="UpgradeSigned"):
 
 
 class SnapshotRequest(Message, frozen=True, tag="SnapshotWanted"):
-    """The sender lacks entries that the leader's log no longer has, so it asks for a snapshot."""
+    """Requests a snapshot, because the sender needs entries that the leader has compacted."""
 
     term: Term
 
 
 class SnapshotReply(Message, frozen=True, tag="SnapshotReply"):
-    """A snapshot of consensus, encoded as ``appliance.raft.snapshot`` says."""
+    """A consensus snapshot, in the encoding of ``appliance.raft.snapshot``."""
 
     term: Term
     snapshot: bytes
 
 
 class RelayedEnvelope(Message, frozen=True, tag="HandedOn"):
-    """An envelope for the leader on its way along a stem of peers: the receiver hands it on, or delivers it."""
+    """An envelope on its anonymous route to the leader. The receiver forwards it to another peer, or delivers it."""
 
     envelope: memoryview
 
 
 class TokenRequest(Message, frozen=True, tag="TokenWanted"):
-    """A member asks the leader to sign, blindly, the one token with which its update of this round may count."""
+    """Requests the leader's blind signature on the member's token, which authorizes one update in this round."""
 
     term: Term
     round: Round
@@ -285,7 +288,7 @@ class TokenRequest(Message, frozen=True, tag="TokenWanted"):
 
 
 class TokenReply(Message, frozen=True, tag="TokenSigned"):
-    """The leader's blind signature over what the member sent, for that member alone."""
+    """The leader's blind signature in reply to a ``TokenRequest``, sent only to the requester."""
 
     term: Term
     round: Round
@@ -293,7 +296,7 @@ class TokenReply(Message, frozen=True, tag="TokenSigned"):
 
 
 class Revocations(Message, frozen=True, tag="Revocations"):
-    """The newest revocation list of the cluster's authority that the sender has: an X.509 CRL, DER."""
+    """The newest X.509 CRL of the cluster's CA that the sender has (DER)."""
 
     content: Annotated[bytes, Meta(max_length=65_536)]
 
@@ -309,7 +312,7 @@ ExchangeMessage = (
     | MaskedUpdateAck
     | SelfMaskSeeds
 )
-"""Messages that belong to one exchange alone (``appliance.exchange``)."""
+"""Messages that are specific to one exchange (``appliance.exchange``)."""
 
 MeshMessage = (
     SignedStatement
@@ -332,16 +335,16 @@ MeshMessage = (
     | Revocations
 )
 
-# --- content of envelopes ---------------------------------------------------------------------------------------------
+# --- envelope contents ------------------------------------------------------------------------------------------------
 
 
 class Update(Message, frozen=True, tag="Update"):
-    """A participant's trained weights for a round. Nothing in it says whose they are.
+    """A participant's trained weights for a round. No field identifies the sender.
 
     Attributes:
-        nonce, token: the only token that the author has for this round (``appliance.exchange.sealed.tokens``).
-        counts: how good the round's base is on the held-out rows of this site (``appliance.aggregation.counts``).
-        encoding: of ``weights``; what the round's ``RoundAnnouncement`` says, or the update is refused.
+        nonce, token: the sender's single token for this round (``appliance.exchange.sealed.blind_tokens``).
+        counts: the base model's evaluation statistics on the site's validation set (``appliance.aggregation.counts``).
+        encoding: the encoding of ``weights``. The update is rejected unless it matches the ``RoundAnnouncement``.
     """
 
     update_id: UpdateId
@@ -358,7 +361,7 @@ class Update(Message, frozen=True, tag="Update"):
 
 
 class ModelRequest(Message, frozen=True, tag="ModelRequest"):
-    """A participant asks the leader for a model's bytes (paper: model fetch initiated by a follower)."""
+    """A participant's request for a model from the leader (paper: model fetch initiated by a follower)."""
 
     digest: Digest
     reply_key: PublicKey
@@ -369,12 +372,12 @@ ToLeader = Update | ModelRequest | UnmaskShares
 
 
 class Receipt(Message, frozen=True, tag="Receipt"):
-    """The leader's sealed answer to an update.
+    """The leader's encrypted reply to an update.
 
     Attributes:
-        accepted: whether the update counts in the round.
-        reason: why not; empty if it does.
-        round_key: opens the round's proposed model.
+        accepted: whether the update is included in the round.
+        reason: the reason for a rejection; otherwise empty.
+        round_key: the key that decrypts the round's proposed model.
     """
 
     update_id: UpdateId
@@ -384,7 +387,7 @@ class Receipt(Message, frozen=True, tag="Receipt"):
 
 
 class ModelReply(Message, frozen=True, tag="ModelReply"):
-    """A model's bytes, for the participant that asked."""
+    """The reply to a ``ModelRequest``, with the serialized model."""
 
     digest: Digest
     weights: memoryview
@@ -400,27 +403,27 @@ _to_participant_decoder: msgspec.msgpack.Decoder[ToParticipant] = msgspec.msgpac
 
 
 def encode(message: MeshMessage | LeaderStatement | ToLeader | ToParticipant) -> bytes:
-    """Return a message's bytes."""
+    """Encode a message as msgpack."""
     return _encoder.encode(message)
 
 
 def decode_mesh(content: Content) -> MeshMessage:
-    """Parse a message of the mesh. Raises RemoteError if the bytes are not a valid one."""
+    """Decode a mesh message. Raises RemoteError if it is malformed."""
     return _decode(_mesh_decoder, content)
 
 
 def decode_statement(content: bytes) -> LeaderStatement:
-    """Parse what a leader signed. Raises RemoteError if the bytes are not a valid statement."""
+    """Decode the payload of a ``SignedStatement``. Raises RemoteError if it is malformed."""
     return _decode(_statement_decoder, content)
 
 
 def decode_to_leader(content: bytes | memoryview) -> ToLeader:
-    """Parse the content of an envelope for a leader. Raises RemoteError."""
+    """Decode the plaintext of an envelope for the leader. Raises RemoteError if it is malformed."""
     return _decode(_to_leader_decoder, content)
 
 
 def decode_to_participant(content: bytes | memoryview) -> ToParticipant:
-    """Parse the content of an envelope for a participant. Raises RemoteError."""
+    """Decode the plaintext of an envelope for a participant. Raises RemoteError if it is malformed."""
     return _decode(_to_participant_decoder, content)
 
 
@@ -428,13 +431,13 @@ def _decode(decoder: msgspec.msgpack.Decoder[T], content: Content) -> T:
     try:
         return decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteError(f"not a message of the protocol{_quotable(str(error))}") from None
+        raise RemoteError(f"malformed message{_quotable(str(error))}") from None
 
 
 def _quotable(problem: str) -> str:
-    """Return those of msgspec's sentences that name our types and fields only.
+    """Return a msgspec error as a suffix if it names only our own types and fields; otherwise an empty string.
 
-    Others quote the peer's bytes (an unknown field's name) or positions in them: a hostile peer could write into the
-    log, and each message would be a new reason there.
+    Other errors quote the peer's input (the name of an unknown field) or offsets in it. A malicious peer could use them
+    for log injection, and each of its messages would be logged as a distinct reason.
     """
     return f": {problem}" if problem.startswith(("Expected `", "Object missing required field")) else ""

@@ -1,4 +1,4 @@
-"""The requests that any node takes and only the leader can carry out, and what is committed of them."""
+"""Operator requests, which any node accepts and the leader executes, and the log entries that record them."""
 
 from typing import Annotated, Literal
 
@@ -19,14 +19,14 @@ class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
 
 
 class StartStudy(_Request, frozen=True, tag="StartStudy"):
-    """Put a study at the end of the queue."""
+    """Append a study to the queue."""
 
     study: Study
     first: FirstModel
 
 
 class SetApproval(_Request, frozen=True, tag="Decide"):
-    """A site approves a study, or refuses to take part (any more). ``digest``: of the study that its operator saw."""
+    """Approve a study for a site, or refuse or leave it. ``digest`` identifies the study that the operator reviewed."""
 
     study: StudyName
     digest: Digest
@@ -34,17 +34,17 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):
-    """Have a study pause, go on, or end; or delete it with its models."""
+    """Pause, resume or stop a study, or delete it with its models."""
 
     study: StudyName
     to: Literal["pause", "resume", "stop", "delete"]
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):
-    """Remove a node. It may ask itself; of the others, one more than may lie must ask.
+    """Remove a node. This takes its own request, or requests from f + 1 other members (f may be Byzantine).
 
     Attributes:
-        wanted: False takes back what this site has asked for.
+        wanted: False withdraws this site's earlier request.
     """
 
     node: NodeName
@@ -52,7 +52,7 @@ class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"
 
 
 class AddMember(_Request, frozen=True, tag="AddMember"):
-    """Let a node join."""
+    """Add a node to the cluster."""
 
     node: NodeName
     host: Host
@@ -61,16 +61,16 @@ class AddMember(_Request, frozen=True, tag="AddMember"):
 
     @property
     def member(self) -> Member:
-        """Where the node is reached."""
+        """The node's network address."""
         return Member(self.host, self.mesh_port, self.consensus_port)
 
 
 class Promote(_Request, frozen=True, tag="Promote"):
-    """A learner asks to become a voter. Its signature shows that the node exists."""
+    """A learner's request to become a voter. Its signature proves that the node exists."""
 
 
 class AuthorizeRollback(_Request, frozen=True, tag="AuthorizeRollback"):
-    """A member allows the rollback with the id ``request``. ``study``: the study's digest."""
+    """A member's authorization of the rollback with the id ``request``. ``study`` is the study's digest."""
 
     request: RequestId
     study: Digest
@@ -81,7 +81,7 @@ ProtocolNumber = Annotated[int, Meta(ge=1, le=1000)]
 
 
 class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
-    """A member knows a protocol. It is valid for one term, because the member may go back to an earlier release."""
+    """A member's confirmation that it supports a protocol version. Valid for one term, since it may be downgraded."""
 
     protocol: ProtocolNumber
     term: Term
@@ -90,14 +90,14 @@ class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
 Change = (
     StartStudy | SetApproval | SetStudyState | RemoveMember | AddMember | Promote | AuthorizeRollback | AcceptProtocol
 )
-"""What a site signs."""
+"""The changes that a site can sign."""
 
 
 class SiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """What a site's operators want, as its node signs it.
+    """A change requested by a site's operators, in the form that the site's node signs.
 
     Attributes:
-        number: larger than those of the site's earlier demands, so that nobody can replay a forgotten demand.
+        number: a per-site sequence number. It prevents replays of requests whose ids are no longer remembered.
     """
 
     request: RequestId
@@ -110,12 +110,12 @@ _demand_decoder = msgspec.msgpack.Decoder(SiteRequest)
 
 
 class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
-    """A demand in the consensus log. No leader can make one up in a site's name.
+    """A ``SiteRequest`` with its signature, as stored in the consensus log. A leader can't forge it.
 
     Attributes:
-        at: the leader's wall clock; a record, never compared.
+        at: the leader's wall-clock time; informational, never compared.
         content: the encoded ``SiteRequest``.
-        certificate: of the site's node (DER).
+        certificate: the certificate of the site's node (DER).
     """
 
     at: WallTime
@@ -125,18 +125,18 @@ class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demand
 
 
 def read_demand(demanded: SignedRequest) -> SiteRequest:
-    """Return the demand, without a check of its signature. Raises RemoteError if it can't be read."""
+    """Decode the request without verifying its signature. Raises RemoteError if it is malformed."""
     try:
         return _demand_decoder.decode(demanded.content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("a demand that can't be read") from None
+        raise RemoteError("malformed signed request") from None
 
 
 class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="ProtocolUpgrade"):
-    """The entry from which a protocol's rules and formats apply. It is irreversible.
+    """The log entry that activates a protocol version's rules and formats. It is irreversible.
 
     Attributes:
-        signatures: each member's ``AcceptProtocol``; empty in a cluster that is founded with this protocol.
+        signatures: each member's signed ``AcceptProtocol``; empty in a cluster founded with this version.
     """
 
     protocol: ProtocolNumber
@@ -144,12 +144,12 @@ class ProtocolUpgrade(Struct, frozen=True, forbid_unknown_fields=True, tag="Prot
 
 
 class CommittedChange(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="Committed"):
-    """A committed change. Version 0.1 wrote changes into the log in this form, without a signature.
+    """A committed change. Release 0.1 wrote changes to the log in this form, without a signature.
 
     Attributes:
-        by: the node whose operator asked for it.
-        at: the leader's wall clock; a record, never compared.
-        number: of the ``SiteRequest``, where there was one.
+        by: the node whose operator requested it.
+        at: the leader's wall-clock time; informational, never compared.
+        number: the sequence number of the ``SiteRequest``; 0 if there was none.
     """
 
     request: RequestId
@@ -160,11 +160,11 @@ class CommittedChange(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
 
 class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part"):
-    """A part of an encoded ``CommittedChange`` or ``GlobalModel``, as logs of earlier versions have them. Only read.
+    """A fragment of an encoded ``CommittedChange`` or ``GlobalModel`` in the log of an earlier release. Never written.
 
     Attributes:
-        request: 16 zero bytes for a model: a leader proposes one at a time.
-        start: of this part in the whole.
+        request: the request id; 16 zero bytes for a model, since a leader proposes one model at a time.
+        start: the fragment's byte offset.
     """
 
     request: RequestId
@@ -174,17 +174,17 @@ class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part
 
 
 class RollBack(_Request, frozen=True, tag="RollBack"):
-    """Go on from an earlier model of the study that trains now."""
+    """Roll the current study back to an earlier model."""
 
     version: Version
 
 
 class EnableBft(_Request, frozen=True, tag="Guard"):
-    """Make the cluster withstand members that lie, for ever; from then on, more members must agree."""
+    """Enable Byzantine fault tolerance, which increases the quorum. It is irreversible."""
 
 
 class Finalize(_Request, frozen=True, tag="Finalize"):
-    """Commit this release's protocol. All members must sign it, and none can go back to an earlier release then."""
+    """Upgrade the cluster to this release's protocol. All members must sign, and none can be downgraded afterwards."""
 
 
 Request = StartStudy | SetApproval | SetStudyState | RollBack | AddMember | RemoveMember | EnableBft | Finalize

@@ -1,6 +1,7 @@
-"""The messages by which the members of a cluster add up updates that nobody can read (``appliance.exchange.secagg``).
+"""The messages of secure aggregation (``appliance.exchange.secagg``).
 
-A ``Cohort`` is a statement of the leader. An ``UnmaskShares`` goes to the leader in an envelope, all others without one.
+``Cohort`` is a signed leader statement, and ``UnmaskShares`` is sent to the leader in an envelope. All others are plain
+mesh messages. In field names, ``roster`` is a cohort id and ``lock`` is a self-mask seed.
 """
 
 import hashlib
@@ -13,24 +14,23 @@ from appliance.common.ids import Digest, NodeName, Round, StudyName, Term
 from appliance.protocol.base import ExchangeKey, Message, ReplySecret
 
 RosterId = Annotated[bytes, Meta(min_length=32, max_length=32)]
-"""SHA-256 of a label and the encoded ``Cohort``."""
+"""The SHA-256 of a domain label and the encoded ``Cohort``."""
 Names = Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
 HeldShare = Annotated[bytes, Meta(min_length=98, max_length=98)]
-"""SHA-256 of a lock, and a share of it."""
+"""The SHA-256 of a self-mask seed, and a Shamir share of that seed."""
 
 
 class Cohort(Message, frozen=True, tag="Roster"):
-    """The sites whose updates are to be added up, and the holders of shares of their locks
-    (``appliance.exchange.secagg``).
+    """The sites whose updates are summed, and the holders of shares of their self-mask seeds.
 
     All names are sorted.
 
     Attributes:
-        study_digest: of all that the study says.
-        attempt: from 1 in each term; a member that fails is left out of the next one.
-        voters: all members of the cluster that vote, as the leader knows them.
-        members: the sites whose updates are added.
-        holders: those that can help to open the sum: ``members``, and all others that are up.
+        study_digest: the digest of the study's settings.
+        attempt: counts from 1 in each term. A member that drops out is excluded from the next attempt.
+        voters: the cluster's voting members, as known to the leader.
+        members: the sites whose updates are summed.
+        holders: the share holders, which can help to unmask the sum: ``members``, and all other live members.
     """
 
     cluster: str
@@ -47,15 +47,15 @@ class Cohort(Message, frozen=True, tag="Roster"):
 
     @property
     def id(self) -> RosterId:
-        """By this id, all other messages name the roster."""
+        """The id by which all other messages refer to this cohort."""
         return hashlib.sha256(b"p2pfl-node/roster/1\0" + msgspec.msgpack.encode(self)).digest()
 
 
 class AdvertiseKeys(Message, frozen=True, tag="SumKey"):
-    """The sender's keys for one roster. Each member of the roster answers with a ``SeedShare``.
+    """The sender's public keys for one cohort. Each cohort member replies with a ``SeedShare``.
 
     Attributes:
-        kem_key: an ML-KEM-768 key (FIPS 203): messages recorded today stay sealed against quantum computers.
+        kem_key: an ML-KEM-768 key (FIPS 203), which protects traffic recorded today against future quantum computers.
     """
 
     roster: RosterId
@@ -64,12 +64,12 @@ class AdvertiseKeys(Message, frozen=True, tag="SumKey"):
 
 
 class SeedShare(Message, frozen=True, tag="SumShare"):
-    """A member's answer to a ``AdvertiseKeys``: the receiver's share of its lock.
+    """The reply to ``AdvertiseKeys``: the receiver's share of the sender's self-mask seed.
 
     Attributes:
-        public_key: the sender's own, as in its ``AdvertiseKeys``.
-        kem: a secret for the receiver's ``kem_key``.
-        sealed: the share, and the SHA-256 by which the lock can be recognised.
+        public_key: the sender's key, as in its own ``AdvertiseKeys``.
+        kem: a secret encapsulated to the receiver's ``kem_key``.
+        sealed: the encrypted share, with the SHA-256 that verifies the reconstructed seed.
     """
 
     roster: RosterId
@@ -79,7 +79,7 @@ class SeedShare(Message, frozen=True, tag="SumShare"):
 
 
 class SharesStored(Message, frozen=True, tag="SumHeld"):
-    """The sender, whose update is not in the sum, holds a share of each lock durably."""
+    """Reports that a share holder without an update in the sum has durably stored a share of every self-mask seed."""
 
     term: Term
     round: Round
@@ -87,7 +87,7 @@ class SharesStored(Message, frozen=True, tag="SumHeld"):
 
 
 class SharesMissing(Message, frozen=True, tag="SumStuck"):
-    """The sender has no share of these members' locks, or a false one."""
+    """Reports the members from which the sender has no seed share, or an invalid one."""
 
     term: Term
     round: Round
@@ -96,32 +96,32 @@ class SharesMissing(Message, frozen=True, tag="SumStuck"):
 
 
 class MaskedUpdate(Message, frozen=True, tag="Masked"):
-    """A member's masked update: noise to everybody, until all masked updates are added and their locks removed."""
+    """A member's masked update. It looks random; only the sum of all masked updates can be unmasked."""
 
     roster: RosterId
     numbers: memoryview
 
 
 class MaskedUpdateAck(Message, frozen=True, tag="Taken"):
-    """The leader has the receiver's masked update."""
+    """The leader's acknowledgement of a ``MaskedUpdate``."""
 
     roster: RosterId
 
 
 class SelfMaskSeeds(Message, frozen=True, tag="Locks"):
-    """The locks of a committed sum, joined in the order of its members; sealed under the secret of an ``UnmaskShares``."""
+    """A committed sum's self-mask seeds, concatenated in member order and encrypted under the holder's reply secret."""
 
     roster: RosterId
     sealed: Annotated[bytes, Meta(max_length=65_536)]
 
 
 class UnmaskShares(Message, frozen=True, tag="Unlock"):
-    """A holder's part of what opens a committed sum.
+    """A share holder's contribution to unmasking a committed sum.
 
     Attributes:
-        lock: the sender's own; empty if its update is not in the sum.
-        shares: of each member's lock, in the members' order, as ``SeedShare.sealed`` had them.
-        reply_secret: the answer is sealed under it.
+        lock: the sender's own self-mask seed; empty if its update is not in the sum.
+        shares: its share of each member's seed, in member order, as received in ``SeedShare.sealed``.
+        reply_secret: the secret under which the ``SelfMaskSeeds`` reply is encrypted.
     """
 
     roster: RosterId

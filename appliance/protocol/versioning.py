@@ -1,6 +1,6 @@
-"""What each version of the protocol has brought: nodes of neighbouring releases work together in one cluster.
+"""Protocol versions and their features, which let nodes of adjacent releases run in one cluster.
 
-CONTRIBUTING.md says how to add something.
+See CONTRIBUTING.md for how to add a feature.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,10 +14,10 @@ from appliance.protocol.base import wire_tag
 from appliance.protocol.requests import Change, Request, StartStudy
 
 PROTOCOL = 2
-"""This release's number; each release has its own."""
+"""The protocol version of this release. Each release has its own."""
 
 SIGNED_CHANGES = 2
-"""From this protocol on, additions, promotions and rollbacks need a signed request."""
+"""The first protocol version in which additions, promotions and rollbacks need a signed request."""
 
 NEW: dict[str, int] = {
     "AcceptProtocol": 2,
@@ -29,20 +29,20 @@ NEW: dict[str, int] = {
     "UpgradeSigned": 2,
     "UpgradeWanted": 2,
 }
-"""What was added since protocol 1, with the first protocol that uses it. Older nodes refuse to read it.
+"""The features added after protocol 1, each with the version that introduced it. Older nodes can't decode them.
 
-A key of a study is called ``privacy.xyz``, and a value of one ``privacy.exchange = "xyz"``. A kind of message or of
-request is called ``Xyz``, and a field in one, or in an entry of the log, ``Stored.xyz`` or ``Opening.sealed.xyz``.
+A study key is written ``privacy.xyz``, and a value ``privacy.exchange = "xyz"``. A message or request type is written
+as its wire tag, ``Xyz``, and a field of a message, request or log entry as ``Stored.xyz`` or ``Opening.sealed.xyz``.
 """
 
 HANDSHAKE = frozenset({"UpgradeWanted", "UpgradeSigned"})
-"""The messages that lead to a ``ProtocolUpgrade``, and so are sent before it."""
+"""The wire tags of the messages that negotiate a ``ProtocolUpgrade``, and are therefore allowed before it."""
 
 T = TypeVar("T", bound=Struct)
 
 
 def news_in(asked: Study | Request | Change) -> Mapping[str, int]:
-    """Return the entries of ``NEW`` that a study or a request uses."""
+    """Return the entries of ``FEATURE_VERSIONS`` that a study or a request uses."""
     asked = asked.study if isinstance(asked, StartStudy) else asked
     kind = "" if isinstance(asked, Study) else wire_tag(type(asked))
     return {name: NEW[name] for name in _names(kind, msgspec.to_builtins(asked)) if name in NEW}
@@ -61,17 +61,16 @@ def _names(key: str, value: object) -> Iterator[str]:
 
 
 def is_known(message: Struct, number: int) -> bool:
-    """Tell whether nodes with protocol ``number`` know this kind of message."""
+    """Return whether nodes at protocol ``version`` support this message type."""
     kind = wire_tag(type(message))
     return kind in HANDSHAKE or NEW.get(kind, 1) <= number
 
 
 def fitted(thing: T, number: int, place: str = "") -> T:
-    """Return a message or an entry of the log without the fields that protocol ``number`` doesn't know.
+    """Return a message or log entry without the fields that protocol ``version`` lacks.
 
-    ``place``: of ``thing`` in a larger message.
-
-    A ``Request`` stays whole, as it is refused if a member doesn't know all of it.
+    ``path`` is the position of ``struct`` within an enclosing message. A nested ``Request`` is left intact, because it
+    is rejected unless all members support all of it.
     """
     if all(since <= number for since in NEW.values()):
         return thing

@@ -1,4 +1,4 @@
-"""What the two sides of a round ask their shell to do, and what they say they wait for. Plain values."""
+"""The actions that the round state machines return for the node to execute, and the reasons for which they wait."""
 
 from dataclasses import dataclass
 
@@ -10,12 +10,12 @@ from appliance.protocol.requests import Change
 
 @dataclass(frozen=True, slots=True)
 class WaitReason:
-    """What a node waits for: every wait has a reason, a since and a bound.
+    """The condition that a node is waiting for.
 
     Attributes:
-        reason: in words for an operator, such as "updates: 2 of 3".
-        since: when it began.
-        until: when it ends or is tried again at the latest.
+        reason: a description for operators, such as "updates: 2 of 3".
+        since: the start of the wait.
+        until: the time of the timeout or of the next retry; None if there is neither.
     """
 
     reason: str
@@ -24,24 +24,24 @@ class WaitReason:
 
 
 class ExchangeAction:
-    """What only one exchange asks for (``appliance.exchange``)."""
+    """Base class of the actions that are specific to one exchange (``appliance.exchange``)."""
 
 
-# --- asked for by the aggregator -------------------------------------------------------------------------------------
+# --- aggregator actions -----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class MakeLeaderKey:
-    """Take a fresh RSA key pair for this term; answer with ``Aggregator.key_ready``."""
+    """Generate a new leader key pair for this term. Completes with ``Aggregator.on_key_ready``."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class BroadcastStatement:
-    """Sign a statement and send it to ``to`` (None: to all nodes, this one too).
+    """Sign a statement and send it to the nodes in ``to``, or to all nodes including this one if that is None.
 
-    ``with_body``: for a proposed model, its bytes go along, sealed under the round key.
+    ``with_body`` attaches the bytes of a proposal. A model is encrypted under the round key.
     """
 
     statement: LeaderStatement
@@ -51,7 +51,7 @@ class BroadcastStatement:
 
 @dataclass(frozen=True, slots=True)
 class ObtainModel:
-    """Ask ``peer`` for a committed model's bytes that this leader lacks; answer with ``Aggregator.model_stored``."""
+    """Fetch a model that the leader lacks from ``peer``. Completes with ``Aggregator.on_model_stored``."""
 
     digest: Digest
     peer: NodeName
@@ -59,8 +59,10 @@ class ObtainModel:
 
 @dataclass(frozen=True, slots=True)
 class Aggregate:
-    """Turn the updates into a model and the base's metrics, or add up the masked ones. Make that durable here; answer
-    with ``aggregated``."""
+    """Aggregate the updates into a model and the base model's metrics, or into a masked sum, and store it durably.
+
+    Completes with ``Aggregator.on_aggregated``.
+    """
 
     term: Term
     round: Round
@@ -68,7 +70,7 @@ class Aggregate:
 
 @dataclass(frozen=True, slots=True)
 class RestoreModel:
-    """Make sure that a model's bytes, which were here before, are whole and durable; answer with ``aggregated``."""
+    """Verify that an earlier model is intact and durable on this node. Completes with ``Aggregator.on_aggregated``."""
 
     term: Term
     round: Round
@@ -77,45 +79,46 @@ class RestoreModel:
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """Propose a global model to consensus; a refusal is answered with ``Aggregator.proposal_refused``."""
+    """Propose a global model to consensus. A rejection is reported to ``Aggregator.on_proposal_rejected``."""
 
     model: GlobalModel
 
 
 @dataclass(frozen=True, slots=True)
 class ProposeSum:
-    """Propose a locked sum to consensus; a refusal is answered in the same way."""
+    """Propose a masked sum to consensus. A rejection is reported to ``Aggregator.on_proposal_rejected``."""
 
     locked: MaskedSum
 
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """Nothing of this leader's is under way any more: consensus may resign."""
+    """Let consensus transfer leadership: the aggregator has no commit in progress."""
 
 
-# --- asked for by the participant ------------------------------------------------------------------------------------
+# --- participant actions ----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class FetchModel:
-    """Seal a request for a model's bytes to the leader and send it; answer with ``Participant.model_stored``."""
+    """Send the leader a sealed request for a model. Completes with ``Participant.on_model_stored``."""
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class StoreProposed:
-    """Open the body that came with the proposed model and make it durable; answer with ``model_stored``, or with
-    ``proposed_unreadable``."""
+    """Decrypt the body attached to a proposal, and store it durably.
+
+    Completes with ``Participant.on_model_stored`` or ``Participant.on_proposal_unreadable``.
+    """
 
     digest: Digest
 
 
 @dataclass(frozen=True, slots=True)
 class SendToLeader:
-    """Tell the leader, in the open: the model's bytes are durable here; this node can, or can't, take part; its update
-    is finished."""
+    """Send the leader a message that is not anonymous: a storage acknowledgement, or this node's status in a round."""
 
     to: NodeName
     message: ModelStoredAck | Participation | UpdateReady
@@ -123,8 +126,11 @@ class SendToLeader:
 
 @dataclass(frozen=True, slots=True)
 class Train:
-    """Train on the base model, from where it was left if it was begun before, and make the finished update durable;
-    answer with ``trained`` or ``training_failed``. Do less if the round's kind says so."""
+    """Train on the base model, resuming from a checkpoint if there is one, and store the update durably.
+
+    Depending on ``kind``, only compute statistics or evaluate. Completes with ``Participant.on_trained`` or
+    ``Participant.on_training_failed``.
+    """
 
     round: Round
     base: Digest
@@ -134,33 +140,33 @@ class Train:
 
 @dataclass(frozen=True, slots=True)
 class StopTraining:
-    """Give up the training under way: its round is over. Answer with ``training_stopped``."""
+    """Abort the current training, whose round is over. Completes with ``Participant.on_training_stopped``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PauseTraining:
-    """End the training under way so that it can go on later; answer with ``training_stopped``, or with ``trained``."""
+    """Suspend the current training so that it can resume. Completes with ``on_training_stopped`` or ``on_trained``."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiscardUpdate:
-    """Remove the kept update: its round is committed. To be done before a later ``Train`` is begun.
+    """Delete the pending update, whose round is committed. Must complete before a later ``Train`` starts.
 
     Attributes:
-        key_id: of the leader's key for the updates that counted: this one too, if it was accepted under that key.
-            Empty: none counted, or nobody knows.
+        key_id: the id of the leader key under which updates were aggregated. This update is among them if it was
+            accepted under that key. Empty if none were aggregated, or if the key is unknown.
     """
 
     update_id: bytes
     key_id: bytes
 
 
-# --- asked for by the node -------------------------------------------------------------------------------------------
+# --- node actions -----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class SubmitRequest:
-    """Ask the leader, which may be this node, to commit a change. ``id``: the same if it is asked again."""
+    """Ask the leader, which may be this node, to commit a change. Retries use the same ``id``."""
 
     id: RequestId
     change: Change
@@ -168,18 +174,18 @@ class SubmitRequest:
 
 @dataclass(frozen=True, slots=True)
 class RemoveModels:
-    """Remove these models from disk. A list of those to keep would miss a model stored meanwhile."""
+    """Delete these models from disk. A list of models to retain would miss one that is stored concurrently."""
 
     digests: frozenset[Digest]
 
 
 @dataclass(frozen=True, slots=True)
 class LogMessage:
-    """Something worth a line in the log.
+    """Write a message to the node's log.
 
     Attributes:
-        level: a name that ``logging`` knows, in lower case.
-        at: when an operator did it, by the clock of that machine; None if nobody did.
+        level: the name of a ``logging`` level, in lower case.
+        at: the wall time of the operator action that caused it, on the originating machine; None for other events.
     """
 
     level: str

@@ -1,4 +1,4 @@
-"""The aggregator's side of a round: open, collect, aggregate, make durable on a quorum, commit."""
+"""The aggregator's state machine: open a round, collect updates, aggregate, replicate to a quorum, commit."""
 
 import itertools
 import math
@@ -10,7 +10,7 @@ from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, 
 from appliance.common.model_metadata import GlobalModel
 from appliance.protocol.messages import ModelStoredAck
 from appliance.protocol.secagg_messages import Cohort
-from appliance.rounds import actions as do
+from appliance.rounds import actions
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, InTheOpen, RollbackTarget, RoundState
 from appliance.rounds.announcer import Announcer
 from appliance.rounds.best_model import EvaluatedModel
@@ -20,16 +20,18 @@ from appliance.rounds.model_fetch import ModelFetcher
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
 
+# The reason for a rollback (``GlobalModel.because``) is committed to the log, and validators recompute and compare it.
+# This text must stay byte for byte.
 ASKED_FOR = "an operator asked for it"
-"""Why the cluster goes back to an earlier model, if not because a later one was worse."""
+"""The reason recorded for a rollback that an operator requested."""
 
 
 class Aggregator:
-    """The leader's side, active only while this node leads. Events in, actions out; no clock, no thread, no bytes.
+    """Runs rounds while this node is the leader. Sans-I/O: it consumes events and returns actions.
 
-    A term begins with ``lead`` (consensus has committed this leader's first entry, so the lineage is complete) and ends
-    with ``stop``; what was under way at ``stop`` is given up, and the participants' kept updates serve the next leader.
-    ``turn_to`` says which study the rounds are of.
+    A term begins with ``start``, once consensus has committed the leader's first entry and the lineage is therefore
+    complete. It ends with ``stop``, which abandons any work in progress; the participants keep their pending updates
+    for the next leader. ``switch_study`` selects the study to train.
     """
 
     def __init__(
@@ -45,19 +47,20 @@ class Aggregator:
         way_on: Callable[[AbstractSet[NodeName]], RollbackTarget | None] = lambda _: None,
         gather: CollectorFactory,
     ) -> None:
-        """Begin inactive, and with no study.
+        """Start inactive, without a study.
 
         Args:
-            stored: the models whose bytes are durable on this node: the caller's own set, which it keeps up to date.
-            transfer: while a model may well be on its way, it is neither sent nor asked for again.
-            key_rounds: a fresh key after this many rounds.
-            way_back: is told how good the head is, and returns the model from which the cluster should go on instead.
-            way_on: returns such a model if only certain sites may train on the head, and others are there.
-            gather: says how the updates of a round come together.
+            stored: the digests of the models that are durable on this node. The caller keeps the set up to date.
+            transfer: extends timeouts, so that a model that may still be in transit is not resent or requested again.
+            key_rounds: the number of rounds after which the leader key is rotated.
+            rollback_for_metrics: given the evaluated head, returns a rollback target if the metrics call for one.
+            rollback_for_cohort: given the available sites, returns a rollback target if the head is restricted to a
+                cohort that is not available.
+            collector_factory: creates the ``UpdateCollector`` for each round.
         """
         self._node = node
         self.agenda: RoundPlan | None = None
-        """What the rounds are about; None while no study is to be trained. Others only read it."""
+        """The plan for the next or current round; None while there is no study to train. Read-only for callers."""
         self._stored = stored
         self._transfer = transfer = transfer or TransferTimeEstimate()
         self._way_back = way_back
@@ -72,19 +75,18 @@ class Aggregator:
         self._search = ModelFetcher(transfer)
         self._current: RoundState | None = None
         self.rollback: RollbackTarget | None = None
-        """The model to which an operator asked to go back, until that is committed or given up."""
+        """The rollback that an operator requested, until it is committed or abandoned."""
         self._pace = RoundPacer(0.0)
         self._handing_over = False
-        self._actions: list[do.AggregatorAction] = []
+        self._actions: list[actions.AggregatorAction] = []
 
     @property
     def phase(self) -> AggregatorPhase:
-        """What the aggregator does now."""
         return self._phase
 
     @property
     def may_turn(self) -> bool:
-        """Whether this leader can turn to another study now: no model is on its way."""
+        """Whether the leader can switch to another study: no model is being produced or committed."""
         return (
             self._phase in (AggregatorPhase.PREPARING, AggregatorPhase.RESTING, AggregatorPhase.COLLECTING)
             and not self._pace.is_over
@@ -92,7 +94,7 @@ class Aggregator:
 
     @property
     def needs(self) -> frozenset[Digest]:
-        """The models that the round or commit under way needs. Its study may be deleted by now."""
+        """The models that the current round or commit needs, even if their study has been deleted."""
         agenda, current, ways_back = self.agenda, self._current, [self.rollback]
         needed = set() if agenda is None or self.may_turn else set(agenda.needs)
         if current is not None:
@@ -101,29 +103,29 @@ class Aggregator:
         return frozenset(needed.union(back.model.digest for back in ways_back if back is not None))
 
     def stuck(self, now: Monotonic) -> str:
-        """Say why the present study can't go on, though another one may; nothing if it can."""
+        """Return the reason why the current study is stalled while another one might run; otherwise an empty string."""
         if current := self._round_in(AggregatorPhase.COLLECTING):
             lacks_willing = self.electorate.lacks_willing(current, current.answered, now)
-            return "too few sites can and want to train it" if lacks_willing else ""
+            return "too few sites are able and willing to train it" if lacks_willing else ""
         is_late = now >= self._since + STUCK_S + self._transfer.seconds
         is_lost = is_late and self._blocked is not None and self._search.is_vain(self.electorate.live_peers)
-        return "no node that is up has its model" if is_lost else ""
+        return "no live node has its model" if is_lost else ""
 
     @property
     def key_id(self) -> bytes:
-        """The id of the key that participants seal to now; empty while the leader has no key."""
+        """The id of the current leader key; empty while there is none."""
         announcement = self._announcing.announcement
         return b"" if announcement is None else announcement.key_id
 
     @property
     def roster(self) -> Cohort | None:
-        """The roster whose masked updates are waited for; None if none are."""
+        """The cohort whose masked updates are being collected, if any."""
         current = self._round_in(AggregatorPhase.COLLECTING)
         return None if current is None or current.updates is None else current.updates.roster
 
     @property
-    def waiting(self) -> do.WaitReason:
-        """What the aggregator waits for, since when, and until when."""
+    def waiting(self) -> actions.WaitReason:
+        """The condition that the aggregator is waiting for."""
         until: Monotonic | None = None
         reason = self._phase.value
         if current := self._round_in(AggregatorPhase.COLLECTING):
@@ -141,12 +143,12 @@ class Aggregator:
                 reason = "waiting for another node to take over"
             elif self.agenda is None:
                 reason, until = "waiting for a study: p2pfl-node study list", None
-        return do.WaitReason(reason, self._since, until if until is not None and math.isfinite(until) else None)
+        return actions.WaitReason(reason, self._since, until if until is not None and math.isfinite(until) else None)
 
-    # --- events of consensus -----------------------------------------------------------------------------------------
+    # --- consensus events ---------------------------------------------------------------------------------------------
 
-    def lead(self, term: Term, agenda: RoundPlan | None, now: Monotonic) -> list[do.AggregatorAction]:
-        """This node leads, and all is known here that was committed before."""
+    def lead(self, term: Term, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Start a term as leader. All previously committed entries have been applied on this node."""
         self._term, self._chair = term, self._chair_of(term)
         self._handing_over = False
         self._search.begin()
@@ -154,21 +156,21 @@ class Aggregator:
         self._make_key(now)
         return self._advance(now)
 
-    def turn_to(self, agenda: RoundPlan | None, now: Monotonic) -> list[do.AggregatorAction]:
-        """Another study is to be trained, or none. An open round is given up.
+    def turn_to(self, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Switch to another study, or to none, abandoning any open round.
 
-        To be called only while ``may_turn``, or when this leader's proposal is void because its study was deleted.
+        Call only while ``can_switch_study`` holds, or when the leader's proposal is void because its study was deleted.
         """
         is_given_up = self._current is not None
         self._turn(agenda)
         if is_given_up:
-            self._make_key(now)  # the participants have receipts under the old one
+            self._make_key(now)  # participants that hold receipts under the old key would not resend
         else:
             self._enter(self._phase, now)
         return self._advance(now)
 
     def _turn(self, agenda: RoundPlan | None) -> None:
-        """Begin with a study at once."""
+        """Adopt a plan, and allow its round to open immediately."""
         self.agenda = agenda
         self._current = self.rollback = None
         self._pace.begin()
@@ -177,17 +179,17 @@ class Aggregator:
             self.electorate.study = agenda.study
             self._transfer.learn(agenda.first.model_bytes)
 
-    def stop(self, now: Monotonic) -> list[do.AggregatorAction]:
-        """This node leads no more: give up what is under way and sleep (invariant 6)."""
+    def stop(self, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Abandon all work in progress and become inactive, because this node has lost leadership (invariant 6)."""
         self.agenda = self._current = self.rollback = self._announcing.announcement = None
         self._handing_over = False
         self._enter(AggregatorPhase.INACTIVE, now)
         return self._advance(now)
 
-    def committed(self, model: GlobalModel, agenda: RoundPlan | None, now: Monotonic) -> list[do.AggregatorAction]:
-        """A global model was committed, or a tally. While this node leads, only its own models can be.
+    def committed(self, model: GlobalModel, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Handle the commit of a global model or a final evaluation. ``plan`` describes the next round.
 
-        ``agenda``: what comes next.
+        While this node is the leader, only its own proposals can be committed.
         """
         self._pace.committed()
         before = self.agenda
@@ -195,7 +197,9 @@ class Aggregator:
             if agenda is None or agenda.study.name != model.study:
                 self._turn(agenda)
             elif agenda.kind == "judge" or (before is not None and before.kind == "describe"):
-                self._pace.begin()  # the next study waits for the tally; after a round of sums, training begins at once
+                # Skip the interval: the next study waits for the final evaluation, and training follows the statistics
+                # round immediately.
+                self._pace.begin()
             self.agenda, self._current = agenda, None
             if model.rolled_back_to is not None:
                 self.rollback = None
@@ -204,8 +208,8 @@ class Aggregator:
                 self._make_key(now)
         return self._advance(now)
 
-    def locked(self, agenda: RoundPlan | None, now: Monotonic) -> list[do.AggregatorAction]:
-        """The sum of the round's updates was committed: it is to be opened, whoever leads."""
+    def locked(self, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Handle the commit of a round's masked sum, which must be unmasked next, whichever leader proposed it."""
         if self._phase is not AggregatorPhase.INACTIVE:
             self.agenda, self._current = agenda, None
             self._enter(AggregatorPhase.RESTING, now)
@@ -213,72 +217,74 @@ class Aggregator:
 
     def members_changed(
         self, members: frozenset[NodeName], now: Monotonic, liars: int = 0
-    ) -> list[do.AggregatorAction]:
-        """The voting members have changed: only the new ones are counted and waited for."""
+    ) -> list[actions.AggregatorAction]:
+        """Handle a change of the voting members. Removed members are neither counted nor waited for."""
         self.electorate.set_members(members, liars)
         if self._current is not None:
             self._current.absent = {node: why for node, why in self._current.absent.items() if node in members}
             self._current.stored_by &= members
         return self._advance(now)
 
-    def proposal_refused(self, now: Monotonic) -> list[do.AggregatorAction]:
-        """Consensus refused a proposal (leadership is moving, or its disk failed); it is made again later."""
+    def proposal_refused(self, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Schedule a retry after consensus rejected a proposal (during a leader change, or after a disk failure)."""
         if self._phase is AggregatorPhase.COMMITTING:
             self._enter(AggregatorPhase.REPLICATING, now)
         return self._advance(now, may_propose=False)
 
-    def hand_over(self, now: Monotonic) -> list[do.AggregatorAction]:
-        """Open nothing new; answer with ``HandOver`` once no commit is under way. Open rounds are parked: the
-        participants keep their updates for the next leader (invariant 5)."""
+    def hand_over(self, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Stop opening rounds, and emit ``ReleaseLeadership`` once no commit is in progress.
+
+        An open round is suspended: the participants keep their updates for the next leader (invariant 5).
+        """
         self._handing_over = True
         return self._advance(now)
 
-    def hand_over_declined(self, now: Monotonic) -> list[do.AggregatorAction]:
-        """Consensus has nobody to hand over to (a cluster of one): lead on, with a fresh key as in a fresh term.
+    def hand_over_declined(self, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Resume as leader with a new key, because consensus has no transferee (a single-node cluster).
 
-        The participants have receipts under the old key for the parked round, and would not deliver again.
+        Participants that hold receipts for the suspended round under the old key would not resend their updates.
         """
         if self._phase is AggregatorPhase.RESTING:
             self._lead_on(now)
         return self._advance(now)
 
     def _lead_on(self, now: Monotonic) -> None:
-        """Open the parked round again under a fresh key; after a pause if it has failed here."""
+        """Reopen the suspended round under a new key, after a backoff if it has failed on this node."""
         self._pace.lead_on()
         self._make_key(now)
 
     def roll_back(
         self, target: GlobalModel, now: Monotonic, request: RequestId | None = None
-    ) -> list[do.AggregatorAction]:
-        """An operator asks that the model of an earlier entry, whose bytes are here, become the head again.
+    ) -> list[actions.AggregatorAction]:
+        """Schedule an operator's rollback to an earlier model that is stored on this node.
 
-        It takes the place of the round that is open or to come; a round whose model is on its way is committed first.
-        The participants forget what they trained for that round once the rollback is committed: its base is gone.
+        The rollback replaces the open or next round; a round whose model is already being produced is committed first.
+        Once the rollback is committed, participants discard their updates for the replaced round, whose base is stale.
         """
         self.rollback = RollbackTarget(target, ASKED_FOR, request)
         return self._advance(now)
 
-    # --- events of the shells ----------------------------------------------------------------------------------------
+    # --- I/O events ---------------------------------------------------------------------------------------------------
 
-    def key_ready(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> list[do.AggregatorAction]:
-        """The key pair for this term is there."""
+    def key_ready(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Handle the completion of ``GenerateLeaderKey``."""
         if term == self._term and self._phase is not AggregatorPhase.INACTIVE:
             self._announcing.made(term, key_id, public_key, now)
         return self._advance(now)
 
-    def live_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[do.AggregatorAction]:
-        """Other peers are live by heartbeat. A dead node is waited for no longer than it takes to notice."""
+    def live_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[actions.AggregatorAction]:
+        """Update the set of live peers. A round stops waiting for a node as soon as its failure is detected."""
         self.electorate.set_live(live)
         return self._advance(now)
 
-    def model_stored(self, digest: Digest, now: Monotonic) -> list[do.AggregatorAction]:
-        """The bytes of a model are durable on this node."""
+    def model_stored(self, digest: Digest, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Record that a model is durable on this node."""
         if self._current is not None and self._current.digest == digest:
             self._current.stored_by |= self.electorate.me
         return self._advance(now)
 
     def models_dropped(self, digests: frozenset[Digest]) -> None:
-        """Models are no longer on this node's disk; the head's bytes are asked for again."""
+        """Record that models have left this node's disk. If the head is among them, it is fetched again."""
         if self.agenda is not None and self.agenda.base in digests:
             self._search.begin()
         if self._current is not None and self._current.digest in digests:
@@ -286,8 +292,8 @@ class Aggregator:
 
     def take(
         self, event: CollectorEvent, now: Monotonic, *, of: tuple[Term, Round] | None = None
-    ) -> list[do.AggregatorAction]:
-        """Something came for the exchange of the round under way; ``of``: its round."""
+    ) -> list[actions.AggregatorAction]:
+        """Pass an event to the current round's collector. It is ignored if ``for_round`` names another round."""
         current = self._current
         updates = None if current is None else current.updates
         if of is None or self._is_current(*of):
@@ -299,8 +305,8 @@ class Aggregator:
 
     def aggregated(
         self, term: Term, round_: Round, made: AggregationResult, now: Monotonic
-    ) -> list[do.AggregatorAction]:
-        """The proposed model, the locked sum, or what ``BringBack`` asked for, is durable on this node."""
+    ) -> list[actions.AggregatorAction]:
+        """Handle a result that is durable on this node: a new model, a masked sum, or a restored model."""
         current = self._round_in(AggregatorPhase.AGGREGATING) or self._round_in(AggregatorPhase.UNLOCKING)
         if current is not None and self._is_current(term, round_):
             current.judged = made.judged or current.judged
@@ -308,48 +314,52 @@ class Aggregator:
             head = None if made.judged is None or current.is_tally else current.judged_head
             if head is not None and (back := self._way_back(head)) is not None:
                 current.back = back
-                self._actions.append(do.RestoreModel(self._term, round_, back.model.digest))
+                self._actions.append(actions.RestoreModel(self._term, round_, back.model.digest))
                 self._enter(AggregatorPhase.AGGREGATING, now)
                 return self._advance(now)
             current.digest = made.digest
-            # A quorum holds what is committed already: a tally names its base again.
+            # A final evaluation repeats its base model, which is committed and therefore already on a quorum.
             names_base = current.is_tally and not current.makes_lock
             current.stored_by |= self.electorate.members if names_base else self.electorate.me
             self._announcing.propose()
             self._enter(AggregatorPhase.REPLICATING, now)
         return self._advance(now)
 
-    def aggregation_failed(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[do.AggregatorAction]:
-        """The round could not begin, or its model not be made, stored or judged: hand over to a node that can."""
+    def aggregation_failed(
+        self, term: Term, round_: Round, reason: str, now: Monotonic
+    ) -> list[actions.AggregatorAction]:
+        """Transfer leadership or retry after a local failure to open, aggregate, store or evaluate a round."""
         current = self._current
         if current is None or not self._is_current(term, round_):
             return self._advance(now)
         if self._phase is AggregatorPhase.AGGREGATING and current.back is not None:
-            text = f"can't go back to version {current.back.model.version} here: {reason}"
-            self._actions.append(do.LogMessage("error", f"{text}; choose another version: p2pfl-node model list"))
+            text = f"can't roll back to version {current.back.model.version} on this node: {reason}"
+            self._actions.append(actions.LogMessage("error", f"{text}; choose another version: p2pfl-node model list"))
             self._current = self.rollback = None
-            self._make_key(now)  # as after every parked round
+            self._make_key(now)  # as after every suspended round
         elif self._phase in (AggregatorPhase.COLLECTING, AggregatorPhase.AGGREGATING):
             self._current = None
             self._enter(AggregatorPhase.RESTING, now)
             pause_s = self._pace.failed(now)
-            what = "handing over" if pause_s is None else f"trying again in {pause_s:.0f} s"
-            self._actions.append(do.LogMessage("info", f"round {round_} can't be aggregated here: {reason}; {what}"))
+            what = "transferring leadership" if pause_s is None else f"retrying in {pause_s:.0f} s"
+            self._actions.append(
+                actions.LogMessage("info", f"round {round_} can't be aggregated here: {reason}; {what}")
+            )
             if pause_s is None:
                 self._handing_over = True
             else:
                 self._lead_on(now)
         return self._advance(now)
 
-    def sum_spoilt(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[do.AggregatorAction]:
-        """The committed sum doesn't give a valid model: the round ends with its base."""
+    def sum_spoilt(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[actions.AggregatorAction]:
+        """End the round with its base model, because the committed sum does not unmask to a valid model."""
         current = self._round_in(AggregatorPhase.UNLOCKING)
         if current is not None and self._is_current(term, round_):
             self._withhold(current, reason, now)
         return self._advance(now)
 
-    def told(self, member: NodeName, message: InTheOpen, now: Monotonic) -> list[do.AggregatorAction]:
-        """A member says how it stands in a round. Ignored if it is about another round, or from a stranger."""
+    def told(self, member: NodeName, message: InTheOpen, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Record a member's status in the current round, ignoring other rounds and non-members."""
         current = self._current
         is_ours = member in self.electorate.members and self._is_current(message.term, message.round)
         if current is None or not is_ours:
@@ -360,13 +370,13 @@ class Aggregator:
             current.hear(member, message)
         return self._advance(now)
 
-    def tick(self, now: Monotonic) -> list[do.AggregatorAction]:
-        """Time has passed."""
+    def tick(self, now: Monotonic) -> list[actions.AggregatorAction]:
+        """Process timeouts and retries."""
         return self._advance(now)
 
-    # --- what follows from the state ---------------------------------------------------------------------------------
+    # --- state transitions --------------------------------------------------------------------------------------------
 
-    def _advance(self, now: Monotonic, *, may_propose: bool = True) -> list[do.AggregatorAction]:
+    def _advance(self, now: Monotonic, *, may_propose: bool = True) -> list[actions.AggregatorAction]:
         if self._phase is not AggregatorPhase.INACTIVE:
             if self._phase is AggregatorPhase.PREPARING and self._is_able and not self._blocked:
                 self._enter(AggregatorPhase.RESTING, now)
@@ -375,6 +385,7 @@ class Aggregator:
             if self._phase is AggregatorPhase.RESTING and self._is_able and not self._blocked:
                 self._maybe_open(now)
             if (current := self._round_in(AggregatorPhase.UNLOCKING)) and now >= current.deadline:
+                # This text is committed to the log as the reason for a rollback, and must stay byte for byte.
                 self._withhold(current, "too few members could help to open the sum in time", now)
             if current := self._round_in(AggregatorPhase.COLLECTING):
                 self._collect(current, now)
@@ -383,21 +394,21 @@ class Aggregator:
             self._maybe_hand_over(now)
             if self._announcing.is_due(now):
                 self._say_again(now)
-        actions, self._actions = self._actions, []
-        return actions
+        pending, self._actions = self._actions, []
+        return pending
 
     @property
     def _blocked(self) -> RoundPlan | None:
-        """The agenda, if its base model is not here; else None."""
+        """The plan if its base model is missing on this node; otherwise None."""
         return None if self.agenda is None or self.agenda.base in self._stored else self.agenda
 
     @property
     def _is_able(self) -> bool:
-        """Whether this leader has its key, and is not handing over."""
+        """Whether the leader has its key, and is not transferring leadership."""
         return self._announcing.announcement is not None and not self._handing_over
 
     def _search_base(self, now: Monotonic) -> None:
-        """Ask for the bytes that the next round needs; also if they were lost in mid-round."""
+        """Fetch the models that the plan needs, including any that were lost during the round."""
         agenda = self.agenda if self._is_able else None
         if agenda is not None and (missing := [digest for digest in agenda.needs if digest not in self._stored]):
             self._actions += self._search.ask(agenda, missing[0], self.electorate.live_peers, now)
@@ -426,10 +437,10 @@ class Aggregator:
         return RoundState(agenda, now, deadline, missed=self._pace.missed, members=len(self.electorate.members))
 
     def _maybe_roll_back(self, now: Monotonic) -> None:
-        """Give up the open round for the rollback that was asked for. A node that hands over begins no rollback."""
+        """Abandon the open round for a requested rollback, unless leadership is being transferred."""
         target, agenda = self.rollback, self.agenda
         is_leaving = self._handing_over or self._pace.is_over
-        # Also while the head's bytes are missing: if they are lost everywhere, only a rollback helps.
+        # Allowed while the head is missing, too: if it is lost on all nodes, a rollback is the only way to recover.
         waits = self._phase is AggregatorPhase.PREPARING and self._announcing.announcement is not None
         may_begin = waits or self._phase in (AggregatorPhase.RESTING, AggregatorPhase.COLLECTING)
         if target is not None and agenda is not None and agenda.head is not None and may_begin and not is_leaving:
@@ -438,28 +449,26 @@ class Aggregator:
     def _bring_back(
         self, agenda: RoundPlan, digest: Digest, now: Monotonic, back: RollbackTarget | None = None
     ) -> None:
-        """Commit a model that is here already, in the place of a round."""
+        """Start committing an existing model in place of a round."""
         members = len(self.electorate.members)
         self._current = RoundState(agenda, now, now, back=back, members=members, judged=agenda.judged)
-        self._actions.append(do.RestoreModel(self._term, agenda.round, digest))
+        self._actions.append(actions.RestoreModel(self._term, agenda.round, digest))
         self._enter(AggregatorPhase.AGGREGATING, now)
 
     def _withhold(self, current: RoundState, reason: str, now: Monotonic) -> None:
-        """End a round with its base: what its sites have trained is lost, and never masked again.
+        """End a round with its base model. The round's updates are discarded, and are never masked again.
 
-        A study's last model stays without a judgement.
+        If the round was the final evaluation, the study's last model remains unevaluated.
         """
         agenda, back = replace(current.agenda, locked=None), None
         if agenda.kind == "judge":
-            self._actions.append(
-                do.LogMessage("warning", f"nobody can tell how good the study's last model is: {reason}")
-            )
+            self._actions.append(actions.LogMessage("warning", f"the study's final model can't be evaluated: {reason}"))
         elif agenda.head is not None:
             back = RollbackTarget(agenda.head, reason)
         self._bring_back(agenda, agenda.base, now, back)
 
     def _make_key(self, now: Monotonic) -> None:
-        """Ask for a fresh key; no round opens until it is there."""
+        """Request a new leader key. No round opens until it is ready."""
         self._actions.append(self._announcing.renew(self._term))
         self._enter(AggregatorPhase.PREPARING, now)
 
@@ -473,20 +482,20 @@ class Aggregator:
         if gathered.outcome is CollectionOutcome.ENOUGH:
             current.members = len(self.electorate.members)
             current.missing = current.updates.missing(current)
-            self._actions.append(do.Aggregate(self._term, current.round))
+            self._actions.append(actions.Aggregate(self._term, current.round))
             self._enter(AggregatorPhase.AGGREGATING, now)
         elif gathered.outcome is CollectionOutcome.TOO_FEW:
             self._open_anew(current, now)
 
     def _open_anew(self, current: RoundState, now: Monotonic) -> None:
-        """The deadline came before the quorum: open the round again under fresh keys, and have the updates sent again.
+        """Reopen a round that missed its quorum at the deadline, under new keys, so that updates are sent again.
 
-        A node that lost its state can't have a second token under the old key, and the quorum may need its update.
+        A node that lost its state can't get a second token under the old key, and the quorum may need its update.
         """
         if (back := self._way_on(self.electorate.able(current))) is not None:
             self._bring_back(current.agenda, back.model.digest, now, back)
             return
-        self._actions.append(do.LogMessage("warning", current.shortfall(self.electorate.updates_needed)))
+        self._actions.append(actions.LogMessage("warning", current.shortfall(self.electorate.updates_needed)))
         self._pace.missed += 1
         self._current = None
         self._lead_on(now)
@@ -494,9 +503,9 @@ class Aggregator:
     def _replicate(self, current: RoundState, now: Monotonic, *, may_propose: bool) -> None:
         if len(current.stored_by) >= self.electorate.quorum and may_propose:
             if current.makes_lock:
-                self._actions.append(do.ProposeSum(current.as_locked_sum(self._term, self._node, now)))
+                self._actions.append(actions.ProposeSum(current.as_locked_sum(self._term, self._node, now)))
             else:
-                self._actions.append(do.Propose(current.as_global_model(self._term, self._node, now, self.key_id)))
+                self._actions.append(actions.Propose(current.as_global_model(self._term, self._node, now, self.key_id)))
             self._enter(AggregatorPhase.COMMITTING, now)
         self._actions += self._announcing.say_proposed(current, self.electorate, now)
 
@@ -512,21 +521,21 @@ class Aggregator:
             self._current = self.rollback = None
             self._pace.end()
             self._enter(AggregatorPhase.RESTING, now)
-            self._actions.append(do.HandOver())
+            self._actions.append(actions.HandOver())
 
     def _chair_of(self, term: Term) -> LeaderContext:
         announcing = self._announcing
         return LeaderContext(announcing.cluster, self._node, term, self.electorate, self._transfer, itertools.count(1))
 
     def _round_in(self, phase: AggregatorPhase) -> RoundState | None:
-        """Return the round under way, if it is in this phase."""
+        """Return the current round if the aggregator is in this phase; otherwise None."""
         return self._current if self._phase is phase else None
 
     def _is_current(self, term: Term, round_: Round) -> bool:
         return term == self._term and self._current is not None and self._current.round == round_
 
     def _say_again(self, now: Monotonic) -> None:
-        """Say the key and the open round to all; both are idempotent."""
+        """Broadcast the leader key and the open round. Both announcements are idempotent."""
         self._actions += self._announcing.say(self._round_in(AggregatorPhase.COLLECTING), self.electorate, now)
 
     def _enter(self, phase: AggregatorPhase, now: Monotonic) -> None:

@@ -1,4 +1,4 @@
-"""The phases of the aggregator, and what a round has collected so far."""
+"""The aggregator's phases, and the state of the round in progress."""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -15,29 +15,29 @@ from appliance.rounds.exchange import UpdateCollector
 from appliance.rounds.members import Attendance
 
 InTheOpen = ModelStoredAck | Participation | UpdateReady
-"""What a member tells the leader of a round, under its own name: nothing that says which update is whose."""
+"""The round messages that a member sends under its own name. None of them links an update to its sender."""
 
 
 class AggregatorPhase(Enum):
-    """What the aggregator does; each value is how ``status`` says it."""
+    """The aggregator's phase. Each value is the text that ``status`` shows."""
 
     INACTIVE = "inactive"
     PREPARING = "preparing its key and the base model"
-    RESTING = "resting until the next round is due"
+    RESTING = "idle until the next round is due"
     COLLECTING = "collecting updates"
     AGGREGATING = "aggregating"
     REPLICATING = "waiting for enough members to store the proposed model"
     COMMITTING = "committing"
-    UNLOCKING = "waiting for the members to open the sum"
+    UNLOCKING = "waiting for the members to unmask the sum"
 
 
 @dataclass(frozen=True, slots=True)
 class AggregationResult:
-    """A proposed model that the aggregator's thread made durable.
+    """A model or masked sum that has been computed and stored durably, and is ready to be proposed.
 
     Attributes:
-        judged: the metrics of the round's base, from the counts that came with the updates; None if there were none.
-        samples: of all updates in an opened sum.
+        metrics: the base model's metrics, from the updates' evaluation statistics; None if there were none.
+        samples: the total number of training samples in an unmasked sum.
     """
 
     digest: Digest
@@ -47,7 +47,7 @@ class AggregationResult:
 
 @dataclass(frozen=True, slots=True)
 class RollbackTarget:
-    """An earlier model from which the cluster should go on, and why; ``request``: the id of an operator's request."""
+    """The earlier model to restore, the reason, and the id of the operator's request if there was one."""
 
     model: GlobalModel
     because: str
@@ -56,17 +56,17 @@ class RollbackTarget:
 
 @dataclass(slots=True)
 class RoundState(Attendance):
-    """The round under way, from its opening to its commit.
+    """The aggregator's state for one round, from its opening to its commit.
 
     Attributes:
-        updates: what gathers the sites' updates; None if the round needs none.
-        digest: of the proposed model; empty until it is made.
-        stored_by: nodes that hold the proposed model durably.
-        members: how many nodes the cluster had when the round closed.
-        missing: the members that did not contribute when the round closed, and why.
-        judged: the metrics of the round's base.
-        back: no updates count: this earlier model becomes the head again.
-        samples: of all updates in an opened sum.
+        collector: collects the sites' updates; None if the round needs none.
+        digest: the digest of the proposed model; empty until it has been computed.
+        stored_by: the nodes that have stored the proposed model durably.
+        members: the cluster size when the round closed.
+        missing: the members that had not contributed when the round closed, with their reasons.
+        base_metrics: the metrics of the round's base model.
+        rollback: if set, the updates are discarded and this earlier model becomes the head.
+        samples: the total number of training samples in an unmasked sum.
     """
 
     updates: UpdateCollector | None = None
@@ -80,27 +80,27 @@ class RoundState(Attendance):
 
     @property
     def is_tally(self) -> bool:
-        """Whether the round only judges the study's last model."""
+        """Whether the round only evaluates the study's last model."""
         return self.agenda.kind == "judge" and self.back is None
 
     @property
     def makes_lock(self) -> bool:
-        """Whether the round gives a locked sum, and no model yet."""
+        """Whether the round's result is a masked sum rather than a model."""
         return self.agenda.is_summed and self.updates is not None
 
     @property
     def counted(self) -> int:
-        """How many updates are here, and count."""
+        """The number of accepted updates."""
         return 0 if self.updates is None else self.updates.counted
 
     @property
     def answered(self) -> int:
-        """How many members are not waited for any more."""
+        """The number of members whose update has arrived, whether it was accepted or not."""
         return 0 if self.updates is None else self.updates.answered
 
     @property
     def judged_head(self) -> EvaluatedModel | None:
-        """How good the round's base is, if any site has told."""
+        """The base model with its metrics; None if no site has reported any."""
         head, locked = self.agenda.head, self.agenda.locked
         if head is None or self.judged is None:
             return None
@@ -109,7 +109,7 @@ class RoundState(Attendance):
 
     @property
     def progress(self) -> str:
-        """How far the round is, for an operator."""
+        """The round's progress, for operators."""
         text = "" if self.updates is None else self.updates.progress(self)
         if self.absent:
             text += f"; {listed(self.absent)} can't train now"
@@ -118,30 +118,30 @@ class RoundState(Attendance):
         return text
 
     def shortfall(self, quorum: int) -> str:
-        """Say that the deadline came before the quorum, for the log."""
+        """Return the log message for a round that missed its quorum at the deadline."""
         return (
             f"round {self.round} reached its deadline with {self.counted} of the {quorum} updates that it needs, "
-            "and is opened again; see who is missing in p2pfl-node status, or raise rounds.deadline_s"
+            "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
         )
 
     def replication(self, needed: int) -> str:
-        """Say how far the proposed model is, for an operator."""
-        what = "locked sum" if self.makes_lock else "proposed model"
-        return f"waiting for {needed} members to store the {what}: {len(self.stored_by)} do"
+        """Describe the progress of replication, for operators."""
+        what = "masked sum" if self.makes_lock else "proposed model"
+        return f"waiting for {needed} members to store the {what}: {len(self.stored_by)} so far"
 
     def store(self, member: NodeName, digest: Digest) -> None:
-        """A member holds a model durably."""
+        """Record a member's acknowledgement if it is for the proposed model."""
         if digest == self.digest:
             self.stored_by.add(member)
 
     @property
     def version(self) -> Version:
-        """The version that the round makes; the head's for a tally, which makes none."""
+        """The version that the round produces; the head's version for a final evaluation, which produces none."""
         head = self.agenda.head
         return 0 if head is None else head.version + (0 if self.is_tally else 1)
 
     def as_proposed(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
-        """Return the leader's statement about the proposed model."""
+        """Build the leader statement that proposes the round's result."""
         kind: Literal["model", "sum", "opened", "earlier"] = "model"
         if self.back is not None or (self.updates is None and self.agenda.locked is None):
             kind = "earlier"
@@ -150,9 +150,9 @@ class RoundState(Attendance):
         return ModelProposal(cluster, leader, term, self.round, self.version, self.digest, kind)
 
     def as_locked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
-        """Return what is committed before anybody can read the sum."""
+        """Build the log entry that must be committed before the sum can be unmasked."""
         roster = None if self.updates is None else self.updates.roster
-        assert roster is not None  # noqa: S101 - a sum came of it
+        assert roster is not None  # noqa: S101 - a masked sum always has a cohort
         return MaskedSum(
             study=roster.study,
             round=roster.round,
@@ -170,10 +170,10 @@ class RoundState(Attendance):
         )
 
     def as_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
-        """Return the next entry of the study's lineage; its wall time is for the shell to fill in."""
+        """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
         agenda, back = self.agenda, self.back
         locked = None if back else agenda.locked
-        head_epsilon = 0.0 if agenda.head is None else agenda.head.epsilon  # no rollback takes back what was told
+        head_epsilon = 0.0 if agenda.head is None else agenda.head.epsilon  # a rollback refunds no privacy budget
         model = GlobalModel(
             study=agenda.study.name,
             version=self.version,
@@ -202,7 +202,7 @@ class RoundState(Attendance):
 
 
 def _of_sum(model: GlobalModel, locked: MaskedSum, samples: SampleTotal) -> GlobalModel:
-    """Return the entry for what came of a committed sum, whoever led when the updates were collected."""
+    """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
     return msgspec.structs.replace(
         model,
         members=locked.voters,

@@ -1,4 +1,4 @@
-"""What the leader repeats: its key, until that has served long enough; the open round; the proposed model."""
+"""The leader's periodic broadcasts: its public key, the open round and the proposed model."""
 
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement
@@ -9,18 +9,18 @@ from appliance.rounds.members import RoundMembers
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 BEACON_S = 1.0
-"""How often the leader repeats the key and the open round, for nodes that just came up or lost a message."""
+"""The rebroadcast interval for the key and the open round, for nodes that have just started or have lost a message."""
 
 
 class Announcer:
-    """What the leader of a term says to the others.
+    """Builds and schedules the leader's announcements, and tracks when its key is due for rotation.
 
     Attributes:
-        announcement: what participants seal to now; None until the key is made.
+        announcement: the current leader key; None until it has been generated.
     """
 
     def __init__(self, cluster: str, node: NodeName, key_rounds: int, transfer: TransferTimeEstimate) -> None:
-        """See ``Aggregator``."""
+        """See ``Aggregator`` for the arguments."""
         self.cluster = cluster
         self._node = node
         self._key_rounds = key_rounds
@@ -30,29 +30,29 @@ class Announcer:
         self.announcement: LeaderKeyAnnouncement | None = None
 
     def renew(self, term: Term) -> MakeLeaderKey:
-        """Drop the key for a fresh one: nothing under the old one can count any more."""
+        """Discard the current key and request a new one. Updates sealed to the old key are not accepted afterwards."""
         self.announcement = None
         self._rounds = 0
         return MakeLeaderKey(term)
 
     def made(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> None:
-        """The key pair is there: it is announced at once."""
+        """Adopt a new key, and schedule its announcement immediately."""
         self.announcement = LeaderKeyAnnouncement(
             cluster=self.cluster, leader=self._node, term=term, key_id=key_id, public_key=public_key
         )
         self._next = now
 
     def round_done(self) -> bool:
-        """Count a committed round; tell whether the key has served for as many as it may."""
+        """Count a committed round, and return whether the key is due for rotation."""
         self._rounds += 1
         return self._rounds >= self._key_rounds
 
     def is_due(self, now: Monotonic) -> bool:
-        """Tell whether it is time to repeat the key and the open round."""
+        """Return whether the key and the open round are due for rebroadcast."""
         return now >= self._next
 
     def say(self, open_round: RoundState | None, electorate: RoundMembers, now: Monotonic) -> list[BroadcastStatement]:
-        """Say the key, if it is there, and the round that is open, if its keys are there."""
+        """Return the broadcasts for the key, if there is one, and for the open round, if its collector is ready."""
         self._next = Monotonic(now + BEACON_S)
         if self.announcement is None:
             return []
@@ -65,21 +65,21 @@ class Announcer:
         return said
 
     def propose(self) -> None:
-        """There is another proposed model: it is announced at once."""
+        """Reset the backoff, so that a new proposal is announced immediately."""
         self._proposed.reset()
 
     @property
     def proposed_again(self) -> Monotonic:
-        """When the proposed model is announced again."""
+        """The time of the proposal's next rebroadcast."""
         return self._proposed.at
 
     def say_proposed(self, round_: RoundState, electorate: RoundMembers, now: Monotonic) -> list[BroadcastStatement]:
-        """Ask the members that don't hold the proposed model to store it, if it is time to."""
+        """Send the proposal to the members that have not stored it yet, if a broadcast is due."""
         missing = electorate.members - round_.stored_by - {self._node}
         if self.announcement is None or not missing or not self._proposed.due(now):
             return []
         proposed = round_.as_proposed(self.cluster, self._node, self.announcement.term)
-        # The first time with its body, as nobody can have it yet.
+        # The first broadcast carries the body, since no other member can have it yet.
         with_body = self._proposed.tries == 0 and proposed.kind in ("model", "sum")
         self._proposed.schedule(now)
         return [BroadcastStatement(proposed, to=missing, with_body=with_body)]
@@ -93,7 +93,7 @@ def _opening(
     now: Monotonic,
 ) -> RoundAnnouncement:
     head = round_.agenda.head
-    assert head is not None  # noqa: S101 - updates are trained on it
+    assert head is not None  # noqa: S101 - a round that collects updates has a base model
     absent = electorate.absent(round_, head.absent)
     unheard = (head.absent.keys() & absent.keys()) - round_.heard
     return RoundAnnouncement(

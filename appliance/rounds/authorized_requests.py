@@ -1,4 +1,4 @@
-"""Signed requests that are committed, and that a later entry may carry out."""
+"""Committed signed requests that authorize a later log entry: an addition, a promotion or a rollback."""
 
 from collections.abc import Collection
 
@@ -11,12 +11,12 @@ MAX_ADDITIONS = 100
 
 
 class AuthorizedRequests(Struct, forbid_unknown_fields=True):
-    """Part of the replicated state.
+    """The authorizations that have not been used yet. Part of the replicated state.
 
     Attributes:
-        additions: the address at which a member asked to add each node.
+        additions: the requested address of each node to be added.
         promotions: the learners that asked to become voters.
-        rollbacks: the latest request of each member.
+        rollbacks: each member's latest rollback request.
     """
 
     additions: dict[NodeName, str] = {}
@@ -42,7 +42,7 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
         self.rollbacks = {by: each for by, each in self.rollbacks.items() if each.request != request}
 
     def on_membership(self, members: Collection[NodeName], learners: Collection[NodeName]) -> None:
-        """Drop what is done, so that no request serves twice."""
+        """Drop the authorizations that are used up or obsolete, so that none can be used twice."""
         self.additions = {node: place for node, place in self.additions.items() if node not in members}
         self.promotions = [node for node in self.promotions if node in learners]
         self.rollbacks = {by: each for by, each in self.rollbacks.items() if by in members}

@@ -1,14 +1,14 @@
-"""Decides which model of a study is the best one. Nothing else does.
+"""Model selection: the single place that determines a study's best model, for early stopping and automatic rollback.
 
-Models are compared only by what can be compared:
+Models are compared:
 
-- by one measure: the one that ``rounds.watch`` names. While that tells nothing, by the loss: the accuracy of a model
-  that always gives the most common answer says only how common that is, and some tasks have no accuracy;
-- on much the same rows: without a site, its rows are missing, too;
-- once somebody has trained them: a fresh network is no achievement.
+- by the monitored metric, ``rounds.watch``. The loss is used while that metric is uninformative: the accuracy of a
+  model that always predicts the majority class only measures the class balance, and some tasks have no accuracy;
+- only on nearly the same validation set, which changes when a site is absent;
+- only if they are trained: a newly initialized network is never the best model.
 
-An operator who goes back to a model has seen something that the figures don't show. From then on only that model and
-later ones count.
+An operator who rolls back to a model has information that the metrics lack. From then on, only that model and the ones
+committed after the rollback are candidates.
 """
 
 from collections import Counter, deque
@@ -21,18 +21,18 @@ from appliance.common.metrics import LOSS, MetricSpec, by_chance
 from appliance.common.model_metadata import Metrics
 
 OTHER_ROWS = 0.1
-"""Judgements whose rows differ by a greater share are not compared."""
+"""Evaluations are not compared if their validation sets differ by more than this fraction."""
 RECENT = 9
-"""The usual rows are the most frequent ones among this many latest judgements."""
+"""The reference validation set is the most frequent one among this many latest evaluations."""
 MOST_GROUPS = 16
 
 
 class EvaluatedModel(Struct, frozen=True):
-    """A model, and how good it is.
+    """A model with its evaluation metrics.
 
     Attributes:
-        absent: the members whose rows are not among those it was judged on; None if nobody knows.
-        members: how many there were.
+        absent: the members that did not take part in the evaluation; None if unknown.
+        members: the cluster size at the time.
     """
 
     version: Version
@@ -42,7 +42,7 @@ class EvaluatedModel(Struct, frozen=True):
     members: int = 1
 
     def has_rows_of(self, other: "EvaluatedModel") -> bool:
-        """Tell whether both were judged on much the same rows."""
+        """Return whether both models were evaluated on nearly the same validation set."""
         fewer, more = sorted((self.metrics.samples, other.metrics.samples))
         moved = 0.0
         if self.absent is not None and other.absent is not None:
@@ -52,11 +52,11 @@ class EvaluatedModel(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Race:
-    """The models by one measure.
+    """Tracks the best model by one metric.
 
     Attributes:
-        since: how many were judged after the best one.
-        varies: whether two models had different values.
+        since_best: the number of evaluations since the best one.
+        varies: whether any two models had different values.
     """
 
     measure: MetricSpec
@@ -78,12 +78,12 @@ class _Race:
 
 @dataclass(slots=True)
 class _Rows:
-    """All models that were judged on much the same rows.
+    """The models that were evaluated on nearly the same validation set.
 
     Attributes:
-        example: the first of them.
-        beats_guessing: whether a model was right more often than one that always gives the most common answer.
-        began: how good the model was with which the study began.
+        representative: the first of them.
+        beats_baseline: whether any of them was significantly more accurate than the majority-class baseline.
+        initial_metrics: the metrics of the study's untrained initial model.
     """
 
     example: EvaluatedModel
@@ -102,7 +102,7 @@ class _Rows:
 
     @property
     def race(self) -> _Race:
-        """The race that tells the models apart."""
+        """The ranking by the monitored metric if that is informative; otherwise the ranking by loss."""
         best = self.watched.best
         if best is None:
             return self.by_loss
@@ -112,7 +112,7 @@ class _Rows:
 
 
 class BestModelTracker:
-    """Takes in each judgement of a study's models, in their order."""
+    """Tracks a study's best model. Evaluations must be recorded in commit order."""
 
     def __init__(self, watch: MetricSpec) -> None:
         self._watch = watch
@@ -131,33 +131,33 @@ class BestModelTracker:
 
     @property
     def measure(self) -> MetricSpec:
-        """The measure that compares the models now."""
+        """The metric by which the models are currently compared."""
         return self._race.measure
 
     @property
     def judged(self) -> EvaluatedModel | None:
-        """The best model; None before one is judged that somebody has trained."""
+        """The best model; None until a trained model has been evaluated."""
         return self._race.best
 
     @property
     def since(self) -> int:
-        """How many models were judged after the best one, on the same rows."""
+        """The number of evaluations since the best one, on the same validation set."""
         return self._race.since
 
     def known(self, digest: Digest) -> Metrics | None:
-        """Return how good a model was found to be; None if nobody has judged it."""
+        """Return a model's recorded metrics; None if it has not been evaluated."""
         found = self._known.get(digest)
         return None if found is None else found[0].metrics
 
     def take(self, judged: EvaluatedModel, *, is_trained: bool) -> None:
-        """A model was judged. ``is_trained``: it is not the one with which the study began."""
+        """Record an evaluation. ``is_trained`` is False for an untrained initial model."""
         place = next((place for place, rows in enumerate(self._groups) if judged.has_rows_of(rows.example)), None)
         if place is None:
             self._groups.append(_Rows(judged, _Race(self._watch)))
             place = len(self._groups) - 1
         rows = self._groups[place]
         if judged.digest in self._known:
-            rows.watched.since += 1  # the same model again is no progress
+            rows.watched.since += 1  # evaluating the same model again is not an improvement
             rows.by_loss.since += 1
         elif is_trained:
             rows.take(judged)
@@ -171,7 +171,7 @@ class BestModelTracker:
         self._forget_rows()
 
     def _forget_rows(self) -> None:
-        """Forget rows on which no model was judged lately."""
+        """Drop the groups without a recent evaluation once there are too many."""
         if len(self._groups) <= MOST_GROUPS:
             return
         kept = sorted({*self._recent, self._usual})
@@ -181,21 +181,24 @@ class BestModelTracker:
         self._usual = places[self._usual]
 
     def returned(self, digest: Digest) -> None:
-        """The cluster went back to a model by itself, which it does only once."""
+        """Record an automatic rollback. Each model is the target of at most one."""
         self._returned.add(digest)
 
     def chosen(self, digest: Digest) -> None:
-        """An operator went back to a model: all other models, earlier and later ones, are out of the race."""
+        """Record an operator's rollback, which removes all other models from the candidates."""
         known = self._known.get(digest)
         self._begin()
         if known is not None:
             self.take(known[0], is_trained=known[1])
 
     def fallen(self, head: EvaluatedModel, most_drop: float) -> str:
-        """Say why the cluster should go back from its newest model to the best one; nothing if it should not.
+        """Return the reason to roll back from the head to the best model; empty if no rollback is due.
 
-        Not twice to the same model, and not while the loss is lower than the best one's.
+        The cluster never rolls back twice to the same model. A drop in a proportion, such as the accuracy, is tolerated
+        as long as the loss is no higher than the best model's.
         """
+        # The returned text is committed to the log as ``GlobalModel.because``, and validators recompute and compare it,
+        # including those of other releases. It must stay byte for byte.
         groups = self._groups if head.absent is not None else self._groups[self._usual : self._usual + 1]
         rows = next((rows for rows in groups if head.has_rows_of(rows.example)), None)
         best = None if rows is None else rows.race.best
@@ -219,5 +222,5 @@ class BestModelTracker:
 
 
 def _rarest(metrics: Metrics) -> float:
-    """Return how many rows decide: in any measure but the accuracy, the rarer answers weigh as much as all."""
+    """Return the effective sample size, which shrinks with class imbalance: rare classes dominate most metrics."""
     return metrics.samples * (1.0 if metrics.usual is None else min(1.0, 2 * (1 - metrics.usual)))

@@ -1,4 +1,8 @@
-"""How the updates of a round come together: the part of an exchange on the leader."""
+"""The interfaces between the round state machines and an exchange (sealed updates, or secure aggregation).
+
+An exchange implements ``UpdateCollector`` for the aggregator and ``UpdateSubmitter`` for the participant. The
+implementations are in ``appliance.exchange``.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,15 +22,15 @@ from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 LAST_CALL_S = 5.0
-"""Before the deadline: time for the updates of those that have finished."""
+"""The time reserved before a round's deadline for delivering the updates that are ready."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderContext:
-    """The leader of a term, who gathers the updates.
+    """The per-term state that the aggregator shares with its collectors.
 
     Attributes:
-        attempts: numbers the rosters of the term.
+        attempts: yields the attempt numbers for the term's cohorts.
     """
 
     cluster: str
@@ -38,28 +42,28 @@ class LeaderContext:
 
 
 class CollectorEvent:
-    """An event that only one exchange knows."""
+    """Base class of the exchange-specific events for an ``UpdateCollector``."""
 
     def unwanted(self) -> list[AggregatorAction]:
-        """Return what follows if no round is under way."""
+        """Return the actions to execute if the event arrives while there is no collector."""
         return []
 
 
 class CollectionOutcome(Enum):
-    """How far the updates of an open round are."""
+    """The state of update collection in an open round."""
 
     WAITING = auto()
     ENOUGH = auto()
     TOO_FEW = auto()
-    """The deadline has come before the quorum."""
+    """The deadline passed before the quorum was reached."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectionResult:
-    """What has come of a look at the updates.
+    """The result of ``UpdateCollector.poll``.
 
     Attributes:
-        is_news: the members are to be told at once how the round stands.
+        should_announce: the round's state has changed, and must be broadcast immediately.
     """
 
     outcome: CollectionOutcome = CollectionOutcome.WAITING
@@ -68,65 +72,62 @@ class CollectionResult:
 
 
 class UpdateCollector(Protocol):
-    """The updates of one round, from its opening until they can become a model or a sum."""
+    """The aggregator's side of an exchange: collects one round's updates until they can be aggregated."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether the members can be told of the round."""
+        """Whether the round can be announced."""
 
     @property
     def terms(self) -> SealingParameters | None:
-        """What the members are told about sealing."""
+        """The parameters to announce for the sealed exchange; None with secure aggregation."""
 
     @property
     def roster(self) -> Cohort | None:
-        """The roster of the updates that are being summed."""
+        """The cohort whose masked updates are being collected, if any."""
 
     @property
     def counted(self) -> int:
-        """How many updates are here, and count."""
+        """The number of accepted updates."""
 
     @property
     def answered(self) -> int:
-        """How many members are not waited for any more, because their update is here."""
+        """The number of members whose update has arrived, whether it was accepted or not."""
 
     @property
     def samples(self) -> SampleTotal:
-        """For how many training samples the updates stand, if that is known."""
+        """The total number of training samples of the accepted updates, if known."""
 
     def begin(self) -> list[AggregatorAction]:
-        """The round is open."""
+        """Return the actions that start the collection."""
 
     def take(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
-        """Something came that belongs to this exchange; ``is_open``: updates can still count."""
+        """Handle an event of this exchange. ``is_open`` indicates whether the round still accepts updates."""
 
     def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
-        """Do what is due, and return how far the updates are."""
+        """Perform any steps that are due, and return the state of the collection."""
 
     def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
-        """Return the members without an update in a round that closes now, and why."""
+        """Return the members that would have no update if the round closed now, with their reasons."""
 
     def progress(self, round_: Attendance) -> str:
-        """Say how far it is, for an operator."""
+        """Describe the progress of the collection, for operators."""
 
 
 class CollectorFactory(Protocol):
-    """Returns what gathers the updates of a study's next round."""
+    """Creates the collector for a study's next round."""
 
     def __call__(self, agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
-        """``agenda``: what the round is about."""
-
-
-# How a finished update gets into the round: the part of an exchange at a site.
+        """Return a collector for the exchange that the plan's study uses."""
 
 
 ANSWER_S = 3.0
-"""How long an answer of the leader is waited for at first."""
+"""The initial timeout for a reply from the leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class FinishedUpdate:
-    """What is known of the finished update on disk: enough to see which round it is for."""
+    """Metadata of the finished update on disk, which identifies its round."""
 
     update_id: bytes
     study: StudyName
@@ -137,48 +138,48 @@ class FinishedUpdate:
 
 @dataclass(frozen=True, slots=True)
 class OpenRound:
-    """The round that is open, as the leader last said it, and its deadline."""
+    """The latest announcement of the open round, with its deadline on the local clock."""
 
     opening: RoundAnnouncement
     deadline: Monotonic
 
 
 class SubmitterEvent:
-    """An event that only one exchange knows."""
+    """Base class of the exchange-specific events for an ``UpdateSubmitter``."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubmissionResult:
-    """Where the participant stands with its update, and what follows."""
+    """The participant's phase after ``UpdateSubmitter.submit``, and the actions to execute."""
 
     step: ParticipantPhase
     actions: list[ParticipantAction] = field(default_factory=list)
 
 
 class UpdateSubmitter(Protocol):
-    """A site's side of an exchange."""
+    """The participant's side of an exchange: submits a finished update to the open round."""
 
     @property
     def reads_bodies(self) -> bool:
-        """Whether this node can read the bytes that come with the leader's ``Proposed``."""
+        """Whether this node can decrypt the body attached to a ``ModelProposal``."""
 
     def learn(self, study: Study, /) -> None:
-        """The round that is open belongs to this study."""
+        """Set the study to which the open round belongs."""
 
     def reset(self) -> None:
-        """Another leader asks, or the update is over."""
+        """Clear the submission state, after a leader change or when the pending update is discarded."""
 
     def prepare(self, opening: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
-        """Get what the update will need. Called from the opening on, whatever the training does."""
+        """Obtain what the submission will need. Called repeatedly once the round opens, independently of training."""
 
     def needs_base(self, opening: RoundAnnouncement) -> bool:
-        """Tell whether an update can only be given where its base is."""
+        """Return whether submitting the update requires the base model on this node."""
 
     def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
-        """The update for the open round is finished: go on with what is due."""
+        """Perform any steps that are due to submit the pending update to the open round."""
 
     def take(self, event: SubmitterEvent, kept: FinishedUpdate | None, /) -> list[ParticipantAction]:
-        """Something came that belongs to this exchange."""
+        """Handle an event of this exchange."""
 
     def waiting(self, step: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
-        """Say what a step of this exchange waits for, and until when."""
+        """Return the wait reason and the timeout for a phase of this exchange."""

@@ -1,4 +1,4 @@
-"""The lineage of a study: which global models were committed, in which order, and how good each of them is."""
+"""A study's lineage: its committed global models in order, with their metrics."""
 
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
@@ -10,26 +10,26 @@ from appliance.common.settings import Models
 from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 
 KEPT = 10_000
-"""Newest models that are remembered: a week of one a minute. So memory and snapshots stay bounded for years."""
+"""The number of entries retained: a week at one model per minute. It bounds memory use and snapshot size."""
 MOST = KEPT + 1000
-"""How many models are remembered at most; then the oldest are forgotten together."""
+"""The length at which the lineage is trimmed to ``RETAINED_ENTRIES``, in one batch."""
 _HOUR_S, _DAY_S = 3600, 86_400
 
 
 class Lineage:
-    """The newest committed global models, oldest first; it only grows at its end (invariant 2).
+    """An append-only sequence of the most recent committed global models, oldest first (invariant 2).
 
-    Every node applies the same consensus entries in the same order. Whether an entry extends the lineage depends on
-    nothing but the entries before it, so all nodes take and drop the same ones: two leaders that both proposed a model
-    for one round can't fork it.
+    Every node applies the same log entries in the same order. Whether an entry extends the lineage depends only on the
+    entries before it, so all nodes accept and ignore the same ones. Two leaders that both proposed a model for the same
+    round therefore can't fork it.
     """
 
     def __init__(self, models: Iterable[GlobalModel] = (), measure: MetricSpec = ACCURACY, *, fresh: int = 1) -> None:
-        """Begin with what another lineage held.
+        """Restore a lineage from the ``entries`` of another one.
 
         Args:
-            measure: the one by which models are compared.
-            fresh: how many versions, from 0 on, nobody has trained.
+            metric: the metric by which models are compared.
+            untrained_versions: the number of initial versions that are untrained.
         """
         found = list(models)
         self._tally = found.pop() if found and found[-1].is_tally else None
@@ -41,14 +41,14 @@ class Lineage:
 
     def _compare_all(self) -> None:
         self.race = BestModelTracker(self._measure)
-        """Which model is the best one, and for how long."""
+        """Tracks the best model, and the number of evaluations since."""
         self._newest: tuple[GlobalModel, Metrics] | None = None
         self._untrained: set[Digest] = set()
         for model, after in pairwise(self.entries):
             self._compare(model, after)
 
     def _compare(self, model: GlobalModel, after: GlobalModel) -> None:
-        """Take in what an entry says of the model before it, and where it goes back to."""
+        """Record the evaluation of ``model`` that ``successor`` carries, and the rollback if ``successor`` is one."""
         if model.version < self._fresh:
             self._untrained.add(model.digest)
         if after.judged is not None:
@@ -63,14 +63,14 @@ class Lineage:
 
     @property
     def best(self) -> tuple[GlobalModel, Metrics] | None:
-        """The best judged model and its metrics; None before one is judged that somebody has trained."""
+        """The best model and its metrics; None until a trained model has been evaluated."""
         found = self.race.judged
         model = None if found is None else self.at(found.version)
         return None if found is None or model is None else (model, found.metrics)
 
     @property
     def models(self) -> Sequence[GlobalModel]:
-        """The newest committed models, ``KEPT`` or some more, oldest first."""
+        """The most recent committed models, oldest first; fewer than ``MAX_ENTRIES``."""
         return self._models
 
     @property
@@ -80,34 +80,33 @@ class Lineage:
 
     @property
     def newest(self) -> GlobalModel | None:
-        """The newest entry: the last model, or the tally that has judged it."""
+        """The newest entry: the final evaluation if there is one, otherwise the head."""
         return self._tally or self.head
 
     @property
     def next_version(self) -> Version:
-        """The version to come."""
         return 0 if self.head is None else self.head.version + 1
 
     @property
     def entries(self) -> list[GlobalModel]:
-        """All that another lineage needs to hold the same: the models, and the tally that has judged the last one."""
+        """All entries needed to restore this lineage: the models, and the final evaluation if there is one."""
         return [*self._models, *(() if self._tally is None else (self._tally,))]
 
     @property
     def judged(self) -> tuple[GlobalModel, Metrics] | None:
-        """The newest judged model and its metrics."""
+        """The most recently evaluated model and its metrics."""
         return self._newest
 
     def at(self, version: Version) -> GlobalModel | None:
-        """Return the entry of a version; None if it is not remembered, or to come."""
+        """Return a version's entry; None if it has been trimmed, or does not exist yet."""
         place = version - self._models[0].version if self._models else -1
         return self._models[place] if 0 <= place < len(self._models) else None
 
     def kept(self, rule: Models) -> frozenset[Digest]:
-        """Return the models whose bytes a node keeps: the best one, the newest, and one an hour and a day.
+        """Return the models to retain on disk: the best one, the most recent ones, and one per hour and per day.
 
-        Hours and days are those in which models were committed. So a leader whose clock is wrong can add a model to
-        those that are kept, but can't have the others removed.
+        Only hours and days in which a model was committed count. A leader with a wrong clock can therefore add a model
+        to the retained set, but can't cause the others to be deleted.
         """
         if self._kept is not None and self._kept[0] == rule:
             return self._kept[1]
@@ -126,9 +125,9 @@ class Lineage:
         return self._kept[1]
 
     def apply(self, model: GlobalModel) -> bool:
-        """Append a committed model if it follows the head, or take in its tally; tell whether it did.
+        """Apply a committed model or final evaluation if it extends the head, and return whether it does.
 
-        A model that doesn't follow comes from a leader that was replaced while its proposal was on the way.
+        An entry that does not extend the head comes from a leader that was deposed while its proposal was in flight.
         """
         if not self._is_next(model):
             return False
@@ -140,7 +139,7 @@ class Lineage:
             self._models.append(model)
         if len(self._models) >= MOST:
             del self._models[:-KEPT]
-            self._compare_all()  # as on a node that starts from a snapshot of these
+            self._compare_all()  # gives the same state as on a node that restores these entries from a snapshot
         self._kept = None
         return True
 
@@ -148,7 +147,7 @@ class Lineage:
         head = self.head
         base = None if head is None else head.digest
         if self._tally is not None or model.base != base:
-            return False  # nothing comes after a tally
+            return False  # no entry can follow the final evaluation
         if model.is_tally:
             return head is not None and (model.version, model.digest) == (head.version, head.digest)
         if model.rolled_back_to is not None:

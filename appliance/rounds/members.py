@@ -1,4 +1,4 @@
-"""Who counts in a round: the members, which of them are live, and how many are needed."""
+"""The aggregator's view of the members: liveness, participation in the current round, and quorum sizes."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,20 +10,18 @@ from appliance.common.study import Study
 from appliance.protocol.messages import Participation, UpdateReady
 from appliance.rounds.plan import RoundPlan
 
-# What the members have said of a round: who takes part, who can't, and who has finished.
-
 
 @dataclass(slots=True)
 class Attendance:
-    """How the members stand in a round.
+    """The members' reported status in one round.
 
     Attributes:
-        agenda: what the round is about.
-        missed: how many deadlines this round has reached below its quorum.
-        heard: nodes that said whether they can take part.
-        absent: those that can't, and why.
-        finished: nodes that said that their update is finished; this doesn't tell which update is whose.
-        epsilon: how much the study has told of a site's rows: the largest that a site reports.
+        plan: the round's plan.
+        missed_deadlines: the number of deadlines at which this round was below its quorum.
+        responded: the nodes that have reported whether they can take part.
+        absent: the nodes that can't take part, with their reasons.
+        finished: the nodes that have reported a finished update. This does not link any update to its sender.
+        epsilon: the largest spent privacy budget that any site has reported.
     """
 
     agenda: RoundPlan
@@ -37,11 +35,11 @@ class Attendance:
 
     @property
     def round(self) -> Round:
-        """Its number."""
+        """The round number."""
         return self.agenda.round
 
     def hear(self, member: NodeName, message: Participation | UpdateReady) -> None:
-        """Take in how a member stands in this round."""
+        """Record a member's status message."""
         match message:
             case Participation(absence=why):
                 self.heard.add(member)
@@ -55,17 +53,19 @@ class Attendance:
 
 
 STUCK_S = 15.0
-"""After this time a study that can't go on makes room for another one; a round does so at its deadline if that is
-sooner. A failed training is tried again before."""
+"""The time after which a stalled study yields to another one, or the round's deadline if that is earlier.
+
+It is long enough for a failed training to be retried first.
+"""
 
 
 class RoundMembers:
-    """The voting members, as the leader sees them.
+    """The voting members and their liveness, as seen by the leader.
 
     Attributes:
-        liars: how many members may lie, as consensus counts.
-        left: what the members that are down said when they ended.
-        study: the one whose rounds are open, or to come.
+        byzantine: the number of Byzantine members that consensus tolerates.
+        shutdown_reasons: the reasons that offline members gave when they shut down.
+        study: the study of the current or next round.
 
     Args:
         node: the leader itself, which is always live.
@@ -80,12 +80,12 @@ class RoundMembers:
         self.study: Study | None = None
 
     def set_members(self, members: frozenset[NodeName], liars: int) -> None:
-        """Count among these from now on."""
+        """Replace the set of voting members."""
         self.members, self.liars = members, liars
         self.live_peers &= members
 
     def set_live(self, live: frozenset[NodeName]) -> None:
-        """These nodes are live."""
+        """Replace the set of live peers, and clear the shutdown reasons of those that have returned."""
         live = live & self.members - {self._node}
         came = live - self.live_peers
         self.live_peers = live
@@ -93,37 +93,37 @@ class RoundMembers:
 
     @property
     def me(self) -> frozenset[NodeName]:
-        """The leader, as one of those whose disks count; nobody if it is being removed."""
+        """The leader as a set, for counting replicas; empty if it is being removed from the cluster."""
         return self.members & {self._node}
 
     @property
     def quorum(self) -> int:
-        """How many members must hold a proposed model, so that consensus can commit it."""
+        """The number of members that must store a proposed model before it can be committed."""
         return quorum(len(self.members), self.liars)
 
     @property
     def updates_needed(self) -> int:
-        """How many updates a round needs."""
+        """The number of updates that a round needs."""
         return self.quorum if self.study is None else self.study.updates_needed(len(self.members))
 
     def expected(self, round_: Attendance, answered: int) -> int:
-        """Return how many updates are waited for.
+        """Return the number of updates that the round expects.
 
-        More have ``answered`` if a node went silent after it had sent its update.
+        ``received`` can exceed the number of awaited members if a node went offline after sending its update.
         """
         return max(len(self._awaited(round_)), answered)
 
     def shortage(self, round_: Attendance, answered: int) -> str:
-        """Say, for an operator, that so few updates can come that the study's privacy forbids to use them."""
+        """Return a status suffix if fewer updates are possible than the study's privacy needs; otherwise empty."""
         least = 1 if self.study is None else self.study.privacy.least_updates
         if self.quorum <= self._possible(round_, answered) < least:
-            return f"; it needs the updates of {least} sites, or one could calculate another's"
+            return f"; it needs updates from {least} sites, or one site could derive another's"
         return ""
 
     def lacks_willing(self, round_: Attendance, answered: int, now: Monotonic) -> bool:
-        """Tell whether a round lacks just the sites that have not approved its study, or whose task fails.
+        """Return whether the round is short of its quorum only because of missing approvals or failing tasks.
 
-        They have time to say so, and to try again.
+        The sites first get a grace period in which to report and to retry.
         """
         unwilling = sum(why in ("approval", "task") for why in round_.absent.values())
         expected = self._possible(round_, answered)
@@ -131,26 +131,26 @@ class RoundMembers:
         return bool(had_time) and expected < self.updates_needed <= expected + unwilling
 
     def training(self, round_: Attendance) -> frozenset[NodeName]:
-        """Return the nodes that are waited for and have not finished their updates."""
+        """Return the awaited nodes that have not finished their updates."""
         return self._awaited(round_) - round_.finished
 
     def _awaited(self, round_: Attendance) -> frozenset[NodeName]:
-        """Return the members whose updates a round waits for until its deadline: those that can come.
+        """Return the members that the round waits for until its deadline: normally the available ones.
 
-        A study that only judges has no later round for a site that is restarted or has yet to approve it.
+        An evaluation-only study has a single round, so it also waits for sites that are restarting or yet to approve.
         """
         agenda = round_.agenda
         return self.members - agenda.refused if agenda.study.only_judges else self.able(round_)
 
     def _possible(self, round_: Attendance, answered: int) -> int:
-        """Return how many updates can come: one from each live node that can train, the leader among them."""
+        """Return the number of possible updates: one per live node that can train, including the leader."""
         return max(len(self.able(round_)), answered)
 
     def absent(self, round_: Attendance, before: Mapping[NodeName, Absence]) -> dict[NodeName, Absence]:
-        """Return the members from which no update can come, and why.
+        """Return the members that can't send an update, with their reasons.
 
-        ``before``: who was absent in the last round. That holds until a member reports: else each round would begin
-        with the news that all are well. Whether a member is still down, the leader sees for itself.
+        ``previous`` holds the absences of the previous round. Each carries over until its member reports; otherwise
+        every round would start by showing all members as healthy. Offline reasons come from the leader's own view.
         """
         silent = self.members - round_.heard
         unheard = {member: why for member, why in before.items() if member in silent and why not in AWAY}
@@ -158,15 +158,15 @@ class RoundMembers:
 
     @property
     def up(self) -> frozenset[NodeName]:
-        """The members that are up, the leader among them."""
+        """The live members, including the leader."""
         return self.live_peers | self.me
 
     def out_of_reach(self) -> dict[NodeName, Absence]:
-        """Return the members that are down, and why."""
+        """Return the offline members, with their reasons."""
         return {
             member: self.left_because.get(member, "down") for member in self.members - self.live_peers - {self._node}
         }
 
     def able(self, round_: Attendance) -> frozenset[NodeName]:
-        """Return the nodes that are up and can train."""
+        """Return the live nodes that can train."""
         return (self.live_peers | {self._node}) - round_.absent.keys()

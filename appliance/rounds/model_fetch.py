@@ -1,4 +1,4 @@
-"""The search for a model that the leader's next round needs, and that is not on its disk."""
+"""Fetches a model that the leader needs for the next round, but does not have on disk."""
 
 from collections.abc import Collection
 
@@ -9,39 +9,39 @@ from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 
 class ModelFetcher:
-    """Asks one live peer after another, at growing intervals; first the one that made the model."""
+    """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
 
     def __init__(self, transfer: TransferTimeEstimate) -> None:
-        """``transfer``: while the model may well be on its way, nobody else is asked."""
+        """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
         self._retry = Backoff(first_s=1.0, most_s=10.0, transfer=transfer, is_first_soon=True)
 
     @property
     def at(self) -> Monotonic:
-        """When the next peer is asked."""
+        """The time of the next request."""
         return self._retry.at
 
     def begin(self) -> None:
-        """Ask at once: there is a new term, or the bytes have just been lost."""
+        """Make the next request due immediately, at the start of a term or after the model was lost."""
         self._retry.reset()
 
     def ask(self, agenda: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic) -> list[ObtainModel]:
-        """Ask the next peer, if it is time to; the one that made the model at once when it is back."""
+        """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
         if not peers or not self._retry.takes((missing, agenda.maker in peers), now):
             return []
         likely_first = sorted(peers, key=lambda peer: (peer != agenda.maker, peer))
         return [ObtainModel(missing, likely_first[(self._retry.tries - 1) % len(peers)])]
 
     def is_vain(self, peers: Collection[NodeName]) -> bool:
-        """Tell whether each of these was asked."""
+        """Return whether all of these peers have been asked without success."""
         return not peers or self._retry.tries > len(peers)
 
     def text(self, agenda: RoundPlan, peers: Collection[NodeName]) -> str:
-        """Say what is waited for, for an operator."""
+        """Describe the wait, for operators."""
         head = agenda.head
-        text = f"waiting for the {'committed' if head else 'first'} model {short(agenda.base)} from a peer"
+        text = f"waiting for the {'committed' if head else 'initial'} model {short(agenda.base)} from a peer"
         if not peers or not self.is_vain(peers):
             return text
         text += f", and none of {len(peers)} has sent it"
         if head is None:
             return f"{text}: delete the study {agenda.study.name}, and start it again"
-        return f"{text}. If it is lost, p2pfl-node model rollback goes on from an earlier version than {head.version}"
+        return f"{text}. If it is lost, use p2pfl-node model rollback with a version before {head.version}"

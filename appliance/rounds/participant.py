@@ -1,4 +1,4 @@
-"""The participant's side of a round: fetch the base, train, deliver, keep until committed (paper: S1 to S4)."""
+"""The participant's state machine: fetch the base model, train, submit, await the commit (paper: S1 to S4)."""
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
@@ -36,14 +36,14 @@ _GIVING = {
     ParticipantPhase.DELIVERED,
     ParticipantPhase.REFUSED,
 }
-"""Steps of a participant that has finished its update."""
+"""The phases of a participant whose update is finished."""
 
 
 class Participant:
-    """One node's training side. Events in, actions out; no clock, no thread, no bytes of any model.
+    """Takes part in rounds on behalf of one site. Sans-I/O: it consumes events and returns actions.
 
-    Each event returns the actions that it calls for. The shell may repeat or lose any message: what matters is asked
-    for again, at growing intervals, until the round is committed or replaced (invariant 5).
+    Any message may be duplicated or lost. Requests are retried with exponential backoff, and the pending update is
+    retained, until the round is committed or replaced (invariant 5).
     """
 
     def __init__(
@@ -55,12 +55,12 @@ class Participant:
         transfer: TransferTimeEstimate | None = None,
         givings: Mapping[ExchangeName, UpdateSubmitter],
     ) -> None:
-        """Begin with what the disk holds: a finished update, or None, and the models whose bytes are there.
+        """Start from the state on disk: the pending update, if any, and the stored models.
 
         Args:
-            stored: the caller's own set, which it keeps up to date.
-            transfer: while a model may well be on its way, it is not asked for again.
-            givings: how updates get into a round, by exchange.
+            stored: the digests of the models that are durable on this node. The caller keeps the set up to date.
+            transfer: extends timeouts, so that a model that may still be in transit is not requested again.
+            submitters: the ``UpdateSubmitter`` of each exchange.
         """
         self._givings = givings
         self._giving = givings["sealed"]
@@ -69,16 +69,16 @@ class Participant:
         self._stored = stored
         self._committed_round: Round = -1
         self.announcement: LeaderKeyAnnouncement | None = None
-        """The present leader's key; None while none is known."""
+        """The current leader's key; None while it is unknown."""
         self._opening: RoundAnnouncement | None = None
         self._deadline = now
         self._proposed: ModelProposal | None = None
         self._has_body = False
         self._said: tuple[Absence | None] | None = None
-        """What the leader was told last, as ``absence`` has it, in a tuple; None: nothing yet."""
+        """The ``absence`` last reported to the leader, as a 1-tuple; None if a report is due."""
         self._failure: Absence = "task"
         self.excluded = ""
-        """Why this node takes no part in the study that is trained; empty if it does."""
+        """The reason why this node is excluded from the current study; empty if it takes part."""
         self._training = ActiveTraining()
         self._storing_retry = Backoff(first_s=FAILURE_RETRY_S, most_s=60.0)
         self._fetch = Backoff(first_s=ANSWER_S, most_s=30.0, transfer=transfer)
@@ -91,22 +91,21 @@ class Participant:
 
     @property
     def step(self) -> ParticipantPhase:
-        """Where this participant stands."""
         return self._step
 
     @property
     def kept(self) -> FinishedUpdate | None:
-        """The finished update that is kept."""
+        """The finished update that is retained until its round is committed."""
         return self._kept
 
     @property
     def opening(self) -> RoundAnnouncement | None:
-        """The round that is open, as the leader last said it."""
+        """The latest announcement of the open round."""
         return self._opening
 
     @property
     def waiting(self) -> WaitReason:
-        """What this participant waits for, since when, and until when."""
+        """The condition that the participant is waiting for."""
         reason, until = self._step.value, None
         if self._step is ParticipantPhase.TRAINING and self._training.what:
             reason = f"training for round {self._training.what[0]}"
@@ -125,9 +124,9 @@ class Participant:
 
     @property
     def absence(self) -> Absence | None:
-        """Why no update can be expected of this node now; None if one can.
+        """The reason why the leader should not expect an update from this node; None if it should.
 
-        A refused update is no reason here: a leader that refuses one would learn whose it was.
+        A rejected update is never reported here, because that would reveal its sender to the leader.
         """
         reasons: dict[ParticipantPhase, Absence | None] = {
             ParticipantPhase.UNTENDED: self._training.missing,
@@ -138,42 +137,42 @@ class Participant:
         return reasons.get(self._step)
 
     def exclude(self, reason: str) -> None:
-        """Take no part in the study that is trained; this node still stores what is committed.
+        """Exclude this node from training in the current study. It still stores committed models.
 
-        With an empty reason it takes part again.
+        An empty reason lifts the exclusion.
         """
         self.excluded = reason
 
     def learn(self, study: Study) -> None:
-        """The round that is open belongs to this study."""
+        """Set the study to which the open round belongs, and select its exchange."""
         self._giving = self._givings[study.privacy.exchange]
         self._giving.learn(study)
 
     def leader_changed(self, now: Monotonic) -> list[ParticipantAction]:
-        """Consensus has another leader, or none: what the old one said no longer holds. Training goes on."""
+        """Discard the previous leader's announcements after a leader change or loss. Training continues."""
         self.announcement = self._opening = self._proposed = None
         self._giving.reset()
         self._said = None
         return self._advance(now)
 
     def announced(self, announcement: LeaderKeyAnnouncement, now: Monotonic) -> list[ParticipantAction]:
-        """The leader of this term said its key (caller has checked signature, name and term)."""
+        """Handle the current leader's key announcement. The caller has verified its signature, name and term."""
         self.announcement = announcement
         return self._advance(now)
 
     def opened(self, opening: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
-        """The leader of this term said which round is open, and how far it is."""
+        """Handle the current leader's announcement of the open round."""
         if opening.round > self._committed_round:
             if opening.study != self._study:
                 self._study = opening.study
-                self._training.retry.reset()  # what failed was another study's task
+                self._training.retry.reset()  # earlier failures belong to another study's task
             self._opening = opening
-            self._said = None  # each time is answered: silence means that the mesh is broken
+            self._said = None  # reply to every announcement: the leader takes silence for a mesh failure
             self._deadline = Monotonic(now + opening.deadline_s)
         return self._advance(now)
 
     def proposed(self, proposed: ModelProposal, now: Monotonic, *, with_body: bool) -> list[ParticipantAction]:
-        """The leader asks that an aggregated model be made durable (invariant 3)."""
+        """Handle the leader's request to store a proposed model durably (invariant 3)."""
         if problem := self._problem_with(proposed):
             self._actions.append(LogMessage("error", problem))
             return self._advance(now)
@@ -186,36 +185,36 @@ class Participant:
         else:
             self._fetch_model(proposed.digest)
             if (with_body and self._step is ParticipantPhase.DELIVERING) or proposed.kind == "opened":
-                # The receipt with the round key is on its way, often just behind; or this node calculates the model
-                # itself. Give it a moment.
+                # The receipt with the round key often arrives just after the proposal, or this node is about to compute
+                # the model itself. Delay the fetch briefly.
                 self._fetch.put_off(Monotonic(now + ANSWER_S))
         return self._advance(now)
 
     def _problem_with(self, proposed: ModelProposal) -> str:
-        """Return why this node does not vouch for a proposed model; empty if it does.
+        """Return the reason not to acknowledge a proposal; empty if it is acceptable.
 
-        Each node calculates the model of a summed round itself, so a lying leader finds no quorum.
+        With secure aggregation each node computes the model itself, so a Byzantine leader gets no quorum for another.
         """
         is_summed = self._opening is not None and self._opening.sealed is None
         is_other = proposed.kind == "opened" and self._calculated not in {None, proposed.digest}
         if is_other or (proposed.kind == "model" and is_summed):
-            return f"{proposed.leader} proposes another model for round {proposed.round} than its updates' sum gives"
+            return f"{proposed.leader} proposes a model for round {proposed.round} that differs from the unmasked sum"
         return ""
 
     def calculated(self, digest: Digest, now: Monotonic) -> list[ParticipantAction]:
-        """This node has opened the round's sum itself, and has got this model."""
+        """Record the model that this node computed by unmasking the round's sum."""
         self._calculated = digest
         return self._advance(now)
 
     def proposed_unreadable(self, digest: Digest, now: Monotonic) -> list[ParticipantAction]:
-        """The body could not be opened or stored: ask for the model by digest instead."""
+        """Fetch a proposed model by digest, because the attached body could not be decrypted or stored."""
         self._stores_no_more(digest)
         if self._proposed is not None and self._proposed.digest == digest:
             self._fetch_model(digest)
         return self._advance(now)
 
     def model_stored(self, digest: Digest, now: Monotonic) -> list[ParticipantAction]:
-        """A model's bytes are durable on this node."""
+        """Record that a model is durable on this node, and acknowledge it if it is the proposed one."""
         self._stores_no_more(digest)
         self._storing_retry.reset()
         if self._fetching == digest:
@@ -226,14 +225,14 @@ class Participant:
         return self._advance(now)
 
     def storing_failed(self, why: Absence, now: Monotonic) -> list[ParticipantAction]:
-        """A model's bytes can't be made durable here, so this node can't train on them; tried again after a while."""
+        """Handle a failure to store a model. This node can't train until a retry succeeds."""
         self._fetching = None
         self._failure = why
         self._storing_retry.schedule(now)
         return self._advance(now)
 
     def trained(self, kept: FinishedUpdate, now: Monotonic) -> list[ParticipantAction]:
-        """Training finished and its update is durable."""
+        """Handle the completion of training. The update is already durable."""
         self._kept = kept
         self._training.end()
         self._training.retry.reset()
@@ -242,34 +241,34 @@ class Participant:
         return self._advance(now)
 
     def update_lost(self, update_id: bytes, reason: str, now: Monotonic) -> list[ParticipantAction]:
-        """The finished update can't be read from disk any more: train it again, as nobody else has it."""
+        """Retrain after the pending update has become unreadable, since no other node has a copy."""
         kept = self._kept
         if kept is not None and kept.update_id == update_id:
             self._kept = None
             self._giving.reset()
-            text = f"the finished update for round {kept.round} is lost, so it is trained again: {reason}"
+            text = f"the pending update for round {kept.round} is lost; training it again: {reason}"
             self._actions.append(LogMessage("warning", text))
         return self._advance(now)
 
     def training_failed(self, reason: str, why: Absence, now: Monotonic) -> list[ParticipantAction]:
-        """Training could not be done or its update not be kept; it is tried again after a while.
+        """Schedule a retry after a failure to train or to store the update.
 
-        ``reason`` may quote a row of data, and stays on this node; the others are told ``why``.
+        ``reason`` may quote training data, and stays on this node. Other nodes only learn ``absence``.
         """
         self._training.end()
         self._failure = why
         self._training.retry.schedule(now)
         wait = self._training.retry.at - now
-        self._actions.append(LogMessage("debug", f"training failed: {reason}; it is tried again in {wait:.0f} s"))
+        self._actions.append(LogMessage("debug", f"training failed: {reason}; retrying in {wait:.0f} s"))
         return self._advance(now)
 
     def training_stopped(self, now: Monotonic) -> list[ParticipantAction]:
-        """Training ended early because ``StopTraining`` or ``PauseTraining`` asked for it."""
+        """Handle the completion of ``StopTraining`` or ``PauseTraining``."""
         self._training.end()
         return self._advance(now)
 
     def hours_changed(self, closed: OutsideTrainingHours | None, now: Monotonic) -> list[ParticipantAction]:
-        """This node may train if ``closed`` is None; else it is outside the training hours."""
+        """Handle the start or end of the training hours. ``outside_hours`` is None while training is allowed."""
         if (closed is None) is not (self._training.closed is None):
             text = "the training hours have begun" if closed is None else f"no training before {closed.opens}"
             self._actions.append(LogMessage("info", text))
@@ -277,28 +276,28 @@ class Participant:
         return self._advance(now)
 
     def trainer_changed(self, missing: Absence | None, now: Monotonic) -> list[ParticipantAction]:
-        """This site's trainer is there; or ``missing`` says why nothing can be trained."""
+        """Update the trainer's availability. ``absence`` is None if it can train."""
         self._training.missing = missing
         return self._advance(now)
 
     def take(self, event: SubmitterEvent, now: Monotonic) -> list[ParticipantAction]:
-        """Something came that belongs to the exchange of the open round."""
+        """Pass an event to the open round's submitter."""
         could_read = self._giving.reads_bodies
         self._actions += self._giving.take(event, self._kept)
         proposed = self._proposed
         is_waiting = proposed is not None and self._has_body and proposed.digest not in self._stored
         if proposed is not None and is_waiting and self._giving.reads_bodies and not could_read:
-            self._store(proposed.digest)  # its body may be here already
+            self._store(proposed.digest)  # the body arrived before the key that decrypts it
         return self._advance(now)
 
     def committed(self, model: GlobalModel, now: Monotonic) -> list[ParticipantAction]:
-        """A global model was committed, or a tally."""
+        """Handle the commit of a global model or a final evaluation."""
         return self.round_over(model.round, model.key_id, now)
 
     def round_over(self, round_: Round, key_id: bytes, now: Monotonic) -> list[ParticipantAction]:
-        """A round is over, and all before it.
+        """Discard the state of this round and of all earlier ones.
 
-        ``key_id``: of the leader's key for the updates that counted; empty if none did, or nobody knows.
+        ``key_id`` identifies the leader key under which updates were aggregated; empty if none were, or if unknown.
         """
         self._committed_round = round_
         self._calculated = None
@@ -306,16 +305,16 @@ class Participant:
             self._forget(self._kept, key_id if round_ == self._kept.round else b"")
         if self._opening is not None and self._opening.round <= round_:
             self._opening = None
-            self._said = None  # that was about this round
+            self._said = None  # the last report was for the finished round
         if self._proposed is not None and self._proposed.round <= round_:
             self._proposed = None
         return self._advance(now)
 
     def tick(self, now: Monotonic) -> list[ParticipantAction]:
-        """Time has passed: ask again for what did not come."""
+        """Process timeouts and retries."""
         return self._advance(now)
 
-    # --- what follows from the state ---------------------------------------------------------------------------------
+    # --- state transitions --------------------------------------------------------------------------------------------
 
     def _advance(self, now: Monotonic) -> list[ParticipantAction]:
         step = self._next_step(now)
@@ -333,14 +332,14 @@ class Participant:
         return actions
 
     def _say_absence(self) -> None:
-        """Tell the leader whether to wait for this node: each time that it says the round, and when that changes."""
+        """Tell the leader whether to expect an update: in reply to each round announcement, and on each change."""
         opening, absence = self._opening, self.absence
         if opening is not None and self._said != (absence,):
             self._said = (absence,)
             self._actions.append(SendToLeader(opening.leader, Participation(opening.term, opening.round, absence)))
 
     def _wanted(self) -> set[Digest]:
-        """Return the models that are of use here now: a proposed model that is given up is not asked for any more."""
+        """Return the models that are still needed. An abandoned proposal is not fetched any further."""
         opening, proposed = self._opening, self._proposed
         return ({opening.base} if opening else set()) | ({proposed.digest} if proposed else set())
 
@@ -372,7 +371,7 @@ class Participant:
         if not self._training.retry.due(now):
             return ParticipantPhase.FAILED
         if opening.round > self._committed_round + 1:
-            # Consensus has yet to tell how the last round ended, which settles the update that is kept for it.
+            # The previous round's commit has not been applied here yet, and it decides the fate of the pending update.
             return ParticipantPhase.NO_ROUND
         self._actions.append(self._training.begin(opening))
         return ParticipantPhase.TRAINING

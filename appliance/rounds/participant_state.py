@@ -1,4 +1,4 @@
-"""The one training of a participant: which it is, whether it was told to end, and whether the next may begin."""
+"""The participant's phases, and the state of its local training."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -9,11 +9,9 @@ from appliance.protocol.messages import RoundAnnouncement
 from appliance.rounds.actions import PauseTraining, StopTraining, Train
 from appliance.rounds.timing import Backoff
 
-# The steps of a participant in a round.
-
 
 class ParticipantPhase(Enum):
-    """Where the participant stands in the round; each value is how ``status`` says it."""
+    """The participant's phase in a round. Each value is the text that ``status`` shows."""
 
     NO_LEADER = "waiting for a leader"
     NO_ROUND = "waiting for a round to open"
@@ -24,9 +22,9 @@ class ParticipantPhase(Enum):
     FINISHED = "waiting for the others to finish training"
     DELIVERING = "waiting for a receipt"
     DELIVERED = "waiting for the round to close"
-    SUMMED = "waiting until all masked updates are added up"
-    REFUSED = "update refused, waiting for the next round"
-    FAILED = "can't train now, waiting to try again"
+    SUMMED = "waiting for all masked updates to be summed"
+    REFUSED = "update rejected, waiting for the next round"
+    FAILED = "can't train now, waiting to retry"
     CLOSED = "waiting for the training hours"
     EXCLUDED = "not taking part"
 
@@ -36,11 +34,11 @@ FAILURE_RETRY_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class OutsideTrainingHours:
-    """It is outside the training hours: no training may be under way.
+    """A period outside the training hours, during which no training may run.
 
     Attributes:
-        opens: when they begin next, in words for people, such as "22:00" or "Sat 00:00".
-        until: the same on the monotonic clock.
+        next_start: the start of the next window for display, such as "22:00" or "Sat 00:00".
+        until: the same time on the monotonic clock.
     """
 
     opens: str
@@ -49,11 +47,11 @@ class OutsideTrainingHours:
 
 @dataclass(frozen=True, slots=True)
 class TrainerStatus:
-    """Whether this site's trainer can train.
+    """The availability of this site's trainer.
 
     Attributes:
-        missing: why it can't train now; None if it can.
-        reason: the same for this site's operator, and what to do.
+        absence: the reason why it can't train; None if it can.
+        reason: an explanation and a remedy for this site's operator.
     """
 
     missing: Absence | None = None
@@ -61,35 +59,35 @@ class TrainerStatus:
 
 
 class ActiveTraining:
-    """What a participant trains. Pure; the caller carries out the actions that it returns."""
+    """Tracks the participant's single training job. Sans-I/O: the caller executes the returned actions."""
 
     def __init__(self) -> None:
-        """Nothing is trained, and anything may be."""
+        """Start idle, with training allowed."""
         self.what: tuple[Round, Digest, StudyName] | None = None
-        """The round, the base and the study of the training under way."""
+        """The round, base model and study of the running job; None while idle."""
         self.closed: OutsideTrainingHours | None = None
-        """Why nothing may be trained now; None: it is within the training hours."""
+        """Set outside the training hours; otherwise None."""
         self.missing: Absence | None = None
-        """Why this site's trainer can't train; None: it can."""
+        """The reason why this site's trainer can't train; None if it can."""
         self.retry = Backoff(first_s=FAILURE_RETRY_S, most_s=60.0)
-        """When a training that failed is tried again."""
+        """The backoff for retrying a failed job."""
         self._told: StopTraining | PauseTraining | None = None
 
     def begin(self, opening: RoundAnnouncement) -> Train:
-        """Return the order to train for a round."""
+        """Start a job for the announced round, and return its action."""
         self.what, self._told = _what(opening), None
         return Train(opening.round, opening.base, opening.study, opening.kind)
 
     def end(self) -> None:
-        """The training under way is finished, failed or stopped."""
+        """Record that the job has finished, failed or stopped."""
         self.what = None
 
     def ending(
         self, opening: RoundAnnouncement | None, committed: Round, *, excluded: bool
     ) -> StopTraining | PauseTraining | None:
-        """Return the order to end the training under way, once, if it can't count any more or the hours are over.
+        """Return, once, the action that stops an obsolete job or pauses it at the end of the training hours.
 
-        It can't count once its round is committed, or another one is open, or this node takes part in none.
+        A job is obsolete once its round is committed, another round is open, or this node is excluded from the study.
         """
         if self.what is None:
             return None
@@ -98,7 +96,7 @@ class ActiveTraining:
             order = StopTraining()
         elif self.closed is not None:
             order = PauseTraining()
-        # A training that was told to pause may still be told to stop, but not the other way round.
+        # A stop may follow a pause, but not the reverse.
         if order is None or order == self._told or isinstance(self._told, StopTraining):
             return None
         self._told = order
@@ -106,5 +104,5 @@ class ActiveTraining:
 
 
 def _what(opening: RoundAnnouncement) -> tuple[Round, Digest, StudyName]:
-    # Two studies may have the same model, and a round's number is used again if the leader turned to another study.
+    # All three are needed: studies may share a model, and a round number is reused when the leader switches studies.
     return opening.round, opening.base, opening.study

@@ -1,4 +1,4 @@
-"""What the rounds to come are about: a study, and where it stands."""
+"""The plan for a study's next round."""
 
 from dataclasses import dataclass
 
@@ -9,18 +9,19 @@ from appliance.common.study import FirstModel, Study
 
 @dataclass(frozen=True, slots=True)
 class RoundPlan:
-    """What the aggregator works on. It changes with each commit.
+    """The aggregator's input for a round, derived from the replicated state after each commit.
 
     Attributes:
-        first: the model with which the study begins; its commit takes the place of a round.
-        head: the study's newest model; None before its first is committed.
-        round: the one to come.
-        kind: ``judge``: the study is over, and its last model is judged once more.
-        maker: the node that made the head, or the first model, and so should have it.
-        refused: the sites that have refused a study that only judges: its round waits for all others.
-        locked: the sum of the round's updates, which is committed and yet to be opened; None: they are to be collected.
-        judged: how good the last model was found to be before, if the study went back to it: nobody judges it again.
-        sites: those whose updates were added up on this head before: only theirs may be again. None: nobody's were.
+        initial: the study's initial model. Its commit uses up a round number.
+        head: the study's newest model; None until the initial model is committed.
+        round: the number of the next round.
+        kind: the kind of round. ``judge`` is the final evaluation of the study's last model.
+        producer: the node that produced the head or the initial model, and should therefore have it.
+        refused: the sites that refused an evaluation-only study. Its round waits for all others.
+        masked_sum: the round's committed sum, which is yet to be unmasked; None if updates are yet to be collected.
+        known_metrics: the last model's metrics, if it was evaluated before a rollback to it. It is not evaluated again.
+        required_cohort: the sites of an earlier masked sum on this head. Another sum on it must have the same sites.
+            None if there was no such sum.
     """
 
     study: Study
@@ -36,15 +37,15 @@ class RoundPlan:
 
     @property
     def base(self) -> Digest:
-        """The model whose bytes the next round needs."""
+        """The digest of the next round's base model."""
         return self.first.digest if self.head is None else self.head.digest
 
     @property
     def needs(self) -> tuple[Digest, ...]:
-        """The models and sums that the leader needs to go on."""
+        """The digests of the base model and of any masked sum, which the leader needs on disk to proceed."""
         return (self.base,) if self.locked is None else (self.base, self.locked.digest)
 
     @property
     def is_summed(self) -> bool:
-        """Whether nobody may see a single update."""
+        """Whether the study uses secure aggregation."""
         return self.study.privacy.exchange == "sum"

@@ -1,4 +1,4 @@
-"""Whose turn it is: which study the leader trains, and what a site decides by its policy."""
+"""Study scheduling on the leader, automatic approval of studies, and prefetching of initial models."""
 
 import hashlib
 from collections import Counter
@@ -22,19 +22,19 @@ from appliance.rounds.studies import Studies, StudyState
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
 PUT_OFF_S = 60.0
-"""A study that can't go on is tried again after this time, if another one trains meanwhile."""
+"""The time for which a stalled study is deferred in favour of others."""
 AHEAD_S = 20.0
-"""A node asks for a model that nobody needs yet once in each round, and again after this time in a long one.
+"""A node prefetches once per round, and again at this interval during a long round.
 
-The leader sends a member only few models in each round.
+The leader limits the number of models that it sends to each member per round.
 """
 
 
 class StudyScheduler:
-    """The leader's choice. Nothing of it is committed: the next leader chooses anew.
+    """Chooses the study to train. The choice is local to the leader and is not committed.
 
     Attributes:
-        members: the nodes that vote.
+        members: the voting members.
     """
 
     def __init__(self, members: Collection[NodeName]) -> None:
@@ -42,14 +42,14 @@ class StudyScheduler:
         self._put_off: dict[StudyName, Monotonic] = {}
 
     def needed(self, state: StudyState) -> int:
-        """Return how many sites a study needs."""
+        """Return the number of sites that a study needs."""
         return state.study.updates_needed(len(self.members))
 
     def agenda(self, studies: Studies, present: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
-        """Return what is to be trained: the first study in the queue that enough sites have approved.
+        """Return the plan for the first study in the queue that enough sites have approved.
 
-        ``present``: what this leader works on. It goes on with that study as long as it can; and if all of them are put
-        off, it goes on trying.
+        ``current`` is the leader's current plan. Its study keeps priority until it is deferred, and also if all
+        studies are deferred.
         """
 
         def rank(state: StudyState) -> tuple[bool, bool]:
@@ -60,38 +60,38 @@ class StudyScheduler:
         return studies.agenda(min(able, key=rank)) if able else None
 
     def able(self, studies: Studies) -> list[StudyState]:
-        """Return the open studies that enough sites have approved, in the order of their turns."""
+        """Return the open studies that enough sites have approved, in queue order."""
         return [state for state in studies.waiting() if len(state.approving(self.members)) >= self.needed(state)]
 
     def put_off(self, name: StudyName, now: Monotonic) -> None:
-        """A study can't go on: let the others train first."""
+        """Defer a stalled study, so that others train first."""
         self._put_off[name] = Monotonic(now + PUT_OFF_S)
 
 
 class AutoApprover:
-    """Approves every study in the name of a site whose policy says so."""
+    """Approves every study on behalf of a site with ``studies.accept = "all"``."""
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
         self._retry = Backoff(first_s=1.0, most_s=10.0)
 
     def ask(self, studies: Studies, now: Monotonic) -> list[SubmitRequest]:
-        """Return the approval that is missing, if it is time to ask for it."""
+        """Return the request for the first missing approval, if an attempt is due."""
         for state in studies.waiting():
             if self._node not in state.sites:
                 if not self._retry.takes(state.digest, now):
                     return []
-                # The same id for each try, so that the approval is committed once.
+                # A deterministic id makes retries idempotent.
                 request = hashlib.sha256(f"{self._node} {state.digest} {state.at}".encode()).digest()[:16]
                 return [SubmitRequest(request, SetApproval(state.study.name, state.digest, approves=True))]
         return []
 
 
 class ModelPrefetcher:
-    """Says which models to get before their turn.
+    """Selects initial models to fetch before their studies start training.
 
-    Only the node that starts a study has its first model. Without a copy, the study could not begin while that node is
-    down.
+    At first, only the node that starts a study has its initial model. Without a replica, the study could not begin
+    while that node is down.
     """
 
     def __init__(self, transfer: TransferTimeEstimate) -> None:
@@ -99,38 +99,38 @@ class ModelPrefetcher:
         self._asked: Counter[Digest] = Counter()
 
     def is_due(self, round_: Round, now: Monotonic) -> bool:
-        """Tell whether to look for such a model now, and count that."""
+        """Return whether a prefetch is due, and if so, count the attempt."""
         return self._retry.takes(round_, now)
 
     def next(self, able: Iterable[StudyState], stored: Set[Digest], present: RoundPlan | None) -> StudyState | None:
-        """Return a study whose first model is not here yet.
+        """Return a queued study whose initial model is missing on this node.
 
         Args:
-            able: only these: a study that few sites want takes no space on the others.
-            present: what trains now, or will at once. Its model comes anyway.
+            runnable: the candidates. A study without enough approvals must not use disk space at other sites.
+            current: the plan that is running or about to run. Its model is fetched anyway.
         """
         trains = "" if present is None else present.study.name
         to_come = [state for state in able if state.lineage.head is None and state.study.name != trains]
         missing = [state for state in to_come if state.first.digest not in stored]
         if not missing:
             return None
-        # The next one in the queue first; but one that nobody sends must not hold up the others.
+        # Least requested first, then queue order: an unavailable model must not block the others.
         found = min(missing, key=lambda state: self._asked[state.first.digest])
         self._asked[found.first.digest] += 1
         return found
 
 
-def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one for each kind
-    """Say in one line what was committed."""
+def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one return per kind of change
+    """Return a one-line description of a committed change."""
     match entry.change:
         case StartStudy(study=study):
             return f"{entry.by} starts the study {study.name}"
         case SetApproval(study=name, approves=approves):
             return f"{entry.by} {'approves' if approves else 'refuses'} the study {name}"
         case SetStudyState(study=name, to=to):
-            return f"{entry.by} has the study {name} {_DONE[to]}"
+            return f"{entry.by} {_DONE[to]} the study {name}"
         case RemoveMember(node, wanted):
-            return f"{entry.by} {'wants' if wanted else 'no longer wants'} {node} to leave"
+            return f"{entry.by} {'asks' if wanted else 'withdraws its request'} to remove {node}"
         case AddMember(node):
             return f"{entry.by} asks to add {node}"
         case Promote():
@@ -141,4 +141,4 @@ def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one for each kind
             return f"{entry.by} accepts protocol {protocol}"
 
 
-_DONE = {"pause": "pause", "resume": "go on", "stop": "end", "delete": "deleted"}
+_DONE = {"pause": "pauses", "resume": "resumes", "stop": "stops", "delete": "deletes"}

@@ -1,4 +1,8 @@
-"""All studies of the cluster: what is committed about them, and whose turn it is. Pure, and the same on every node."""
+"""The replicated state machine: all studies, their lineages and the results of requests.
+
+It is deterministic, and nodes compare the hashes of their snapshots, also across releases. Every text that is stored in
+it must therefore stay byte for byte: the rejections in ``Studies.results``, and ``StudyState.state_reason``.
+"""
 
 import copy
 from collections.abc import Collection, Iterable
@@ -34,12 +38,12 @@ from appliance.rounds.lineage import KEPT, Lineage
 from appliance.rounds.plan import RoundPlan
 
 State = Literal["open", "paused", "finished"]
-"""``open``: it trains, or waits for its turn."""
+"""An ``open`` study is training or queued."""
 
 ANSWERS_KEPT = 1000
-"""How many of the latest requests are remembered, so that none of them is done twice."""
+"""The number of recent requests whose results are retained, for deduplication."""
 PARTS_KEPT = 100
-"""How many incomplete changes are kept: as many as a leader works on at a time."""
+"""The number of partly received changes that are retained: as many as a leader processes concurrently."""
 MOST_STUDIES = 1000
 
 _STEERED: dict[str, tuple[State, str]] = {
@@ -51,13 +55,13 @@ _STEERED: dict[str, tuple[State, str]] = {
 
 @dataclass(slots=True)
 class StudyState:
-    """One study, as the cluster has it.
+    """The replicated state of one study.
 
     Attributes:
-        by, at: the site that started it, and when, by the leader's wall clock.
-        sites: those that have approved it (True) or refused it (False).
-        why: it is paused or finished.
-        summed: for each model, by digest, the sites whose updates are in the sum that was committed on it.
+        started_by, started_at: the site that started it, and the leader's wall time at that moment.
+        approvals: the sites that have approved it (True) or refused it (False).
+        state_reason: the reason why it is paused or finished.
+        cohorts: for each base model, by digest, the sites of the masked sum that was committed on it.
     """
 
     study: Study
@@ -78,19 +82,19 @@ class StudyState:
         self.digest = self.study.digest
 
     def approving(self, members: Collection[NodeName]) -> frozenset[NodeName]:
-        """Return the members that take part."""
+        """Return the members that have approved the study."""
         return frozenset(member for member in members if self.sites.get(member))
 
     @property
     def describes(self) -> bool:
-        """Whether the first round trains nothing: the sites tell sums of their columns, or how many rows they have."""
+        """Whether the study begins with a statistics round, in which sites report column sums or row counts."""
         if self.study.only_judges:
             return False
         return bool(self.first.columns) or self.study.privacy.exchange == "sum"
 
     @property
     def outcome(self) -> str:
-        """Why no model is trained any more; empty while some are."""
+        """The reason why training has ended; empty while it continues. The text enters the replicated state."""
         rounds, head, best = self.study.rounds, self.lineage.head, self.lineage.race
         if head is None:
             return ""
@@ -105,7 +109,7 @@ class StudyState:
 
 
 class _Saved(Struct, frozen=True, forbid_unknown_fields=True):
-    """A study in a snapshot."""
+    """The serialized form of a ``StudyState``."""
 
     study: Study
     first: FirstModel
@@ -136,20 +140,19 @@ _decoder = msgspec.msgpack.Decoder(_Snapshot)
 
 
 class Studies:
-    """Grows with each committed entry, in the same way on every node.
+    """Applies committed log entries, with the same result on every node.
 
     Attributes:
-        by_name: all studies, in the order in which they take turns.
-        latest: the study that trained last; None before the first.
-        next_round: the one to come, of whichever study.
-        answers: why each of the last requests was refused; empty for one that was done.
-        locked: the sum of the next round's updates, which its members are to open.
-        removals: for each member, the sites that want it to leave.
-        protocol: whose rules and formats apply; see ``ProtocolUpgrade``.
+        by_name: all studies, in the order in which they were started.
+        latest: the name of the study that trained most recently; None before the first one.
+        next_round: the number of the next round, counted across all studies.
+        results: for each recent request, the reason for its rejection, or an empty string if it succeeded.
+        masked_sum: the committed sum of the next round, which is yet to be unmasked.
+        removals: for each member, the sites that have requested its removal.
+        protocol: the active protocol version; see ``ProtocolUpgrade``.
     """
 
     def __init__(self) -> None:
-        """Begin without a study."""
         self.by_name: dict[StudyName, StudyState] = {}
         self.latest: StudyName | None = None
         self.next_round: Round = 0
@@ -161,24 +164,24 @@ class Studies:
         self._parts: dict[RequestId, bytes] = {}
         self._numbers: dict[RequestId, tuple[NodeName, int]] = {}
         self._forgotten: dict[NodeName, int] = {}
-        """The largest number of each site's requests whose answers are not kept any more."""
+        """For each site, the highest sequence number among its requests whose results have been evicted."""
 
     @property
     def present(self) -> StudyState | None:
-        """The study that trained last."""
+        """The study that trained most recently."""
         return self.by_name.get(self.latest or "")
 
     @property
     def had_any(self) -> bool:
-        """Whether anybody ever started a study, even if it is deleted by now."""
+        """Whether a study has ever been started, even one that has since been deleted."""
         return bool(self.by_name or self.answers or self.next_round)
 
     def awaits_protocol(self, founding_protocol: int) -> bool:
-        """Tell whether this is a new cluster whose log does not state the protocol of its founders yet."""
+        """Return whether this is a new cluster whose log does not record its founding protocol version yet."""
         return self.protocol < founding_protocol and not self.had_any
 
     def encode(self) -> bytes:
-        """Return all of it, for a snapshot."""
+        """Serialize the state for a snapshot."""
         saved = [
             _Saved(s.study, s.first, s.by, s.at, s.state, s.why, s.sites, s.lineage.entries, s.summed)
             for s in self.by_name.values()
@@ -186,13 +189,13 @@ class Studies:
         rest = self.latest, self.next_round, self.answers, self._parts, self.locked
         asked = self._numbers, self._forgotten, self.removals
         snapshot = _Snapshot(saved, *rest, *asked)
-        if self.protocol > 1:  # until then, the bytes are those of version 0.2: members compare their snapshots
+        if self.protocol > 1:  # protocol 1 keeps the bytes of release 0.2, because members compare their snapshots
             snapshot = msgspec.structs.replace(snapshot, protocol=self.protocol, authorized=self.authorized)
         return msgspec.msgpack.encode(snapshot)
 
     @classmethod
     def decode(cls, content: bytes) -> "Studies":
-        """Return what ``encode`` wrote. Raises what msgspec does."""
+        """Deserialize the output of ``encode``. Raises msgspec's errors."""
         found, studies = _decoder.decode(content), cls()
         for s in found.studies:
             state = StudyState(s.study, s.first, s.by, s.at, s.state, s.why, dict(s.sites), dict(s.summed), s.models)
@@ -205,7 +208,7 @@ class Studies:
         return studies
 
     def copy(self) -> "Studies":
-        """Return a state to which uncommitted entries can be applied. It shares the lineages: see ``unshare``."""
+        """Return a copy to which uncommitted entries can be applied. It shares the lineages: see ``unshare``."""
         other = copy.copy(self)
         other.by_name = {name: copy.copy(state) for name, state in self.by_name.items()}
         for state in other.by_name.values():
@@ -216,14 +219,14 @@ class Studies:
         return other
 
     def unshare(self, name: StudyName) -> None:
-        """Give a copy its own lineage of a study, before a model is added to it."""
+        """Give this copy its own lineage of a study (copy-on-write). Call it before adding a model to that study."""
         if (state := self.by_name.get(name)) is not None:
             self.by_name[name] = replace(state, models=state.lineage.entries)
 
-    # --- what consensus commits --------------------------------------------------------------------------------------
+    # --- applying committed entries -----------------------------------------------------------------------------------
 
     def read(self, data: bytes) -> GlobalModel | MaskedSum | CommittedChange | ProtocolUpgrade | None:
-        """Return what a data entry says; None for a part whose rest is still to come. Raises RemoteError."""
+        """Decode a data entry; return None for a fragment of an incomplete one. Raises RemoteError."""
         found = read_entry(data)
         if isinstance(found, LegacyEntryPart):
             whole = self.gather(found)
@@ -234,17 +237,17 @@ class Studies:
         return CommittedChange(demand.request, demand.by, found.at, demand.change, demand.number)
 
     def upgrade(self, entry: ProtocolUpgrade) -> None:
-        """Begin to apply a protocol's rules."""
+        """Activate a protocol version."""
         self.protocol = max(self.protocol, entry.protocol)
 
     def is_replay(self, request: RequestId, by: NodeName, number: int) -> bool:
-        """Tell whether a request was applied before, or is older than those that are remembered."""
+        """Return whether a request has been applied before, or is older than the retained results."""
         return request in self.answers or 0 < number <= self._forgotten.get(by, 0)
 
     def gather(self, part: LegacyEntryPart) -> bytes | None:
-        """Take in a part of a change; return the whole once this was the last one.
+        """Buffer a fragment, and return the reassembled payload if it was the last one.
 
-        A leader that was replaced may leave parts behind. The next leader begins anew.
+        A deposed leader may leave an incomplete sequence behind. Its successor starts again at offset 0.
         """
         before = self._parts.pop(part.request, b"")[: part.start]
         if len(before) != part.start:
@@ -257,12 +260,12 @@ class Studies:
         return None
 
     def next_number(self, node: NodeName) -> int:
-        """Return a number for a site's next request."""
+        """Return the sequence number for a site's next request."""
         known = (number for site, number in self._numbers.values() if site == node)
         return 1 + max(known, default=self._forgotten.get(node, 0))
 
     def apply(self, entry: CommittedChange) -> bool:
-        """Do what was asked for, once; tell whether anything changed. ``answers`` says why not."""
+        """Apply a change at most once, and return whether it took effect. A rejection is recorded in ``results``."""
         if self.is_replay(entry.request, entry.by, entry.number):
             return False
         if entry.number:
@@ -296,12 +299,12 @@ class Studies:
                 self._forgotten[site] = max(number, self._forgotten.get(site, 0))
 
     def members_changed(self, members: Collection[NodeName], learners: Collection[NodeName] = ()) -> None:
-        """Forget the requests that a change of the membership has carried out."""
+        """Drop the requests that a membership change has fulfilled."""
         self.authorized.on_membership(members, learners)
         self.removals = {node: sites for node, sites in self.removals.items() if node in members}
 
     def refusal(self, name: StudyName) -> str:
-        """Return why no study of this name can be started; empty if one can."""
+        """Return the reason why no study with this name can be started; empty if one can."""
         if name in self.by_name:
             by = self.by_name[name].by
             return f"there is a study {name} already, started at {by}; give this one another name, or delete that one"
@@ -314,7 +317,7 @@ class Studies:
         refusal = self.refusal(study.name) or problem_of(study)
         if not refusal:
             state = StudyState(study, change.first, entry.by, entry.at)
-            state.sites[entry.by] = True  # the site that starts a study has seen it
+            state.sites[entry.by] = True  # starting a study implies approving it
             self.by_name[study.name] = state
         return refusal
 
@@ -343,9 +346,9 @@ class Studies:
         return ""
 
     def lock(self, locked: MaskedSum) -> bool:
-        """Take in a committed sum, if it is the first one of the next round; tell whether it is.
+        """Apply a committed masked sum if it is the first valid one for the next round, and return whether it is.
 
-        Two sums on one model with different sites in them would tell what a single site counts there.
+        Two sums on the same base model with different cohorts would allow a differencing attack on a single site.
         """
         found = self.by_name.get(locked.study)
         if found is None or self.locked is not None or locked.round != self.next_round:
@@ -362,15 +365,15 @@ class Studies:
         return True
 
     def add(self, model: GlobalModel) -> bool:
-        """Take in a committed model, or a tally; tell whether it follows what is there (invariant 2).
+        """Apply a committed model or final evaluation if it extends the lineage; return whether it does (invariant 2).
 
-        One that doesn't comes from a leader that was replaced meanwhile, or its study was deleted.
+        An entry that does not extend it comes from a deposed leader, or belongs to a deleted study.
         """
         found = self.by_name.get(model.study)
         if found is None or model.round != self.next_round:
             return False
         if model.version == 0 and model.digest != found.first.digest:
-            return False  # a deleted study had the same name
+            return False  # it belongs to a deleted study with the same name
         if model.updates and not self._is_of_exchange(found.study, model):
             return False
         outcome = found.outcome
@@ -385,27 +388,27 @@ class Studies:
         return True
 
     def _is_of_exchange(self, study: Study, model: GlobalModel) -> bool:
-        """Tell whether the updates came together as the study says: a leader can't skip the sum."""
+        """Return whether the model came from the study's exchange, so that no leader can bypass secure aggregation."""
         if study.privacy.exchange == "sealed":
             return not model.roster
         locked, lineage = self.locked, self.by_name[study.name].lineage
         if locked is None or (locked.study, locked.roster) != (model.study, model.roster):
             return False
-        # An earlier model may return only by a rollback; but after one to the first, the second may return, too.
+        # Only a rollback may repeat an earlier model. After one to the initial model, its successor may repeat as well.
         former = {each.digest for each in lineage.models[:-1]}
         return model.is_tally or model.base == self.by_name[study.name].first.digest or model.digest not in former
 
-    # --- whose turn it is --------------------------------------------------------------------------------------------
+    # --- scheduling ---------------------------------------------------------------------------------------------------
 
     def waiting(self) -> Iterable[StudyState]:
-        """Yield the open studies in the order of their turns: the one that trains first, then as they were started."""
+        """Yield the open studies in queue order: the current one, then the others in the order they were started."""
         present = self.present
         if present is not None and present.state == "open":
             yield present
         yield from (state for state in self.by_name.values() if state.state == "open" and state is not present)
 
     def agenda(self, state: StudyState) -> RoundPlan:
-        """Return what the next round of a study is to be."""
+        """Build the plan for a study's next round."""
         head = state.lineage.head
         maker = state.by if head is None else head.leader
         kind: RoundKind = "judge" if state.outcome else "train"
@@ -426,28 +429,28 @@ class Studies:
             sites=None if head is None else state.summed.get(head.digest),
         )
 
-    # --- for one node ------------------------------------------------------------------------------------------------
+    # --- per-node queries ---------------------------------------------------------------------------------------------
 
     def keeps_out(self, name: StudyName, node: NodeName) -> str:
-        """Return why a node takes no part in a study's rounds; empty if it does."""
+        """Return the reason why a node is excluded from a study's rounds; empty if it takes part."""
         found = self.by_name.get(name)
         if found is None:
             return f"the study {name} was deleted"
         if found.state != "open":
             return f"the study {name} is {found.state}"
         if node not in found.sites:
-            return f"this site has not approved the study {name}: look at it, and decide: p2pfl-node study show {name}"
+            return f"this site has not approved the study {name}; review it with p2pfl-node study show {name}"
         return "" if found.sites[node] else f"this site has refused the study {name}"
 
     def kept(self, rule: Models) -> frozenset[Digest]:
-        """Return the models whose bytes a node keeps."""
+        """Return the digests of the models and of any masked sum that a node retains on disk."""
         lineages = ((found.lineage, found.first) for found in self.by_name.values())
         each = (lineage.kept(rule) if lineage.head else {first.digest} for lineage, first in lineages)
         return frozenset(() if self.locked is None else (self.locked.digest,)).union(*each)
 
 
 def _verdict(found: StudyState, tally: GlobalModel) -> str:
-    """Return a text such as "it has judged its model at 2 of 3 sites, not at node2 (down)"."""
+    """Return the ``state_reason`` of a finished evaluation-only study, naming the sites that did not take part."""
     if not tally.updates:
         return "nobody could read what the sites had found; start another study that judges the model"
     text = found.outcome if tally.judged else "no site has enough test rows to judge its model"

@@ -1,35 +1,29 @@
-"""When the aggregator opens the next round."""
+"""Timing for rounds: transfer time estimates, exponential backoff, and the pacing of rounds."""
 
 from appliance.common.ids import Monotonic
 
-# How long a model may be on its way: known once the length of the models is known.
-
-
 _BYTES_PER_S = 8 * 1024 * 1024
-"""The assumed speed of a model, including sealing and the stem of peers."""
+"""The assumed throughput of a model transfer, including encryption and the anonymous route."""
 
 
 class TransferTimeEstimate:
-    """One for all sides of a node. All that wait for a model add ``seconds`` to their timeouts."""
+    """The estimated time to transfer a model. It is shared within a node, and extends all timeouts for models."""
 
     def __init__(self, model_bytes: int = 0) -> None:
         self._bytes = model_bytes
 
     @property
     def seconds(self) -> float:
-        """Return the time that one model takes."""
+        """The estimate for the largest model seen so far."""
         return self._bytes / _BYTES_PER_S
 
     def learn(self, model_bytes: int) -> None:
-        """A model has this length."""
+        """Record the size of a model."""
         self._bytes = max(self._bytes, model_bytes)
 
 
-# When to ask again: at growing intervals, up to a bound.
-
-
 class Backoff:
-    """Doubling intervals between tries of one thing."""
+    """Exponential backoff for retrying one operation."""
 
     def __init__(
         self,
@@ -39,11 +33,12 @@ class Backoff:
         transfer: TransferTimeEstimate | None = None,
         is_first_soon: bool = False,
     ) -> None:
-        """Wait ``first_s`` seconds after the first try, then twice as long each time, at most ``most_s``.
+        """Wait ``initial_s`` seconds after the first attempt, and double the delay each time, up to ``max_s``.
 
         Args:
-            transfer: for tries that wait for a model: each wait is longer by the time that a model takes.
-            is_first_soon: but not the first wait: another node is asked next, as not every node has the model.
+            transfer: for operations that wait for a model: its estimate is added to both bounds.
+            fast_start: do not add it to ``initial_s``. For retries that go to another node, since not every node has
+                the model.
         """
         self._transfer = transfer or TransferTimeEstimate()
         self._is_first_soon = is_first_soon
@@ -53,11 +48,11 @@ class Backoff:
         self.reset()
 
     def wait(self, first_s: float, most_s: float) -> None:
-        """Use these intervals from the next try on."""
+        """Use these bounds from the next attempt on."""
         self._first_s, self._most_s = first_s, most_s
 
     def takes(self, target: object, now: Monotonic) -> bool:
-        """Tell whether to try now for ``target``, and count the try. Another target starts anew."""
+        """Return whether an attempt for ``target`` is due, and if so, record it. A new target resets the backoff."""
         if target != self._target:
             self._target = target
             self.reset()
@@ -67,40 +62,40 @@ class Backoff:
         return True
 
     def due(self, now: Monotonic) -> bool:
-        """Tell whether it is time for a try."""
+        """Return whether an attempt is due."""
         return now >= self.at
 
     def schedule(self, now: Monotonic) -> None:
-        """Count a try that is made now, and set the time of the next."""
-        # The exponent is bounded too: after a thousand tries, some hours, the power would overflow a float.
+        """Record an attempt, and schedule the next one."""
+        # The exponent is capped too: after a thousand attempts (a few hours), the power would overflow a float.
         way_s = self._transfer.seconds
         first_s = self._first_s + (0.0 if self._is_first_soon else way_s)
         self.at = Monotonic(now + min(first_s * 2.0 ** min(self.tries, 30), self._most_s + way_s))
         self.tries += 1
 
     def put_off(self, until: Monotonic) -> None:
-        """Try no sooner than this. It doesn't count as a try."""
+        """Postpone the next attempt, without recording one."""
         self.at = until
 
     def reset(self) -> None:
-        """Start anew: the next try is due at once."""
+        """Make the next attempt due immediately, and return to the initial delay."""
         self.tries = 0
         self.at = Monotonic(float("-inf"))
 
 
 FAILURE_RETRY_S = 10.0, 600.0
-"""A round that can't be made here is tried again after the first of these, then later and later, up to the second."""
+"""The initial and the maximum delay before a round that failed on this node is retried."""
 
 
 _NEVER = Monotonic(float("-inf"))
 
 
 class RoundPacer:
-    """Counts what goes wrong between two committed models, on this node.
+    """Decides when the next round may open, and counts this node's failures since the last commit.
 
     Attributes:
-        interval_s: from one opening to the next, at least.
-        missed: how many deadlines the round to come has reached below its quorum.
+        interval_s: the minimum time between the starts of two rounds.
+        missed_deadlines: the number of deadlines at which the next round was below its quorum.
     """
 
     def __init__(self, interval_s: float) -> None:
@@ -111,41 +106,41 @@ class RoundPacer:
 
     @property
     def next_opening(self) -> Monotonic:
-        """No round opens before this time."""
+        """The earliest time at which a round may open."""
         return Monotonic(max(self._opened + self.interval_s, self._not_before))
 
     @property
     def is_over(self) -> bool:
-        """Whether this leader has handed over, and opens no round any more."""
+        """Whether this node has released leadership, and opens no further rounds."""
         return self._not_before == float("inf")
 
     def opened(self, now: Monotonic) -> None:
-        """A round is open."""
+        """Record the start of a round."""
         self._opened = now
 
     def begin(self) -> None:
-        """This node begins to lead, or another study: it may open a round at once."""
+        """Allow a round to open immediately, at the start of a term or a study."""
         self._opened = self._not_before = _NEVER
 
     def end(self) -> None:
-        """This leader hands over."""
+        """Open no further rounds, because leadership is being transferred."""
         self._not_before = Monotonic(float("inf"))
 
     def committed(self) -> None:
-        """The cluster has another model, whoever made it."""
+        """Clear the failure counts after any leader has committed a model."""
         self.missed = 0
         self._failures.reset()
 
     def failed(self, now: Monotonic) -> float | None:
-        """A round can't be made here. Return after how many seconds to try again; None: let another node try first.
+        """Record a local failure of a round. Return the retry delay, or None if another node should try first.
 
-        If leadership is back here and nobody has committed a model meanwhile, the others can't either. A task that
-        fails everywhere must not rotate the leadership.
+        If leadership returns to this node without a commit in between, the other nodes have failed too. A task that
+        fails everywhere must not make the leadership rotate endlessly.
         """
         others_may = self._failures.tries == 0
         self._failures.schedule(now)
         return None if others_may else self._failures.at - now
 
     def lead_on(self) -> None:
-        """The parked round is opened again by this node: at once, or after a pause if it has failed here."""
+        """Allow the suspended round to reopen: immediately, or after the backoff if it has failed on this node."""
         self._opened, self._not_before = _NEVER, self._failures.at
