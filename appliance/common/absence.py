@@ -21,9 +21,9 @@ Absence = Literal[
 ]
 AWAY: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
+
 # These texts must stay byte for byte: they become part of a finished study's state (``appliance.rounds.studies``), and
 # nodes of different releases compare the hashes of their snapshots.
-
 REASONS: dict[Absence, str] = {
     "down": "down",
     "stopped": "stopped by its operator",
