@@ -1,1 +1,1 @@
-"""Strategies that turn updates into a global model, over arrays; pure. Also the format of a model's bytes."""
+"""Aggregation strategies, model serialization, update compression and evaluation statistics. No I/O."""

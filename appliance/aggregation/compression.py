@@ -1,14 +1,14 @@
-"""An update's bytes on their way to the leader: exact, or rounded to fewer bits. Pure and deterministic.
+"""Update compression by quantization with error feedback. Pure and deterministic.
 
-``float32`` holds the weights as they are. The others hold the difference to the base model, in units of a scale that
-each tensor has for itself: the largest difference is the largest number in use. A difference is small, so the same bits
-hold it more exactly than the weight. The scale keeps differences within the range of float16, so that none overflows or
-vanishes.
+``float32`` sends the weights unchanged. ``float16`` and ``int8`` send the delta from the base model, divided by a
+per-tensor scale that maps the largest absolute delta to the largest quantized value. Deltas are small, so the same
+number of bits represents them more precisely than the weights. The scale also prevents overflow and underflow in
+float16.
 
-What rounding loses of an update is its residual. The sender adds the residual to its next difference before rounding
-("error feedback": Seide et al. 2014, "1-Bit Stochastic Gradient Descent", section 3). So over the rounds nothing is
-lost, only late. Without residuals, rounding errors in the same direction add up, and training may not converge
-(Karimireddy et al. 2019, "Error Feedback Fixes SignSGD and other Gradient Compression Schemes").
+The quantization error of an update is its residual. The sender adds it to its next delta before quantizing (error
+feedback: Seide et al. 2014, "1-Bit Stochastic Gradient Descent", section 3), so the error is delayed rather than lost.
+Without error feedback, biased rounding errors accumulate and training may not converge (Karimireddy et al. 2019, "Error
+Feedback Fixes SignSGD and other Gradient Compression Schemes").
 """
 
 import functools
@@ -27,18 +27,18 @@ from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
 
 SCALES = "__scales__"
-"""The tensor with the scales, float32, one for each tensor of the layout, in its order. No network has this name."""
+"""Name of the float32 tensor with one scale per tensor, in layout order. No model uses this name."""
 
 _FLOAT32 = np.finfo(np.float32)
 
 
 @dataclass(frozen=True, slots=True)
 class _Form:
-    """How differences are written, in units of the scale.
+    """The number format of quantized deltas.
 
     Attributes:
-        word: safetensors' word for the type.
-        largest: in use, on both sides of 0. For float16 the last power of two: dividing by it is exact.
+        dtype_name: the safetensors name of ``dtype``.
+        max_value: the largest absolute value used. For float16 it is the largest power of two, so division is exact.
     """
 
     word: str
@@ -53,7 +53,7 @@ _FORMS: dict[Encoding, _Form] = {
 
 
 def encoded_layout(layout: ModelLayout, encoding: Encoding) -> ModelLayout:
-    """Return the tensors of an encoded update; they, and so its length, depend on nothing else."""
+    """Return the layout of an encoded update. Layout and length do not depend on the update's values."""
     if encoding == "float32":
         return layout
     word = _FORMS[encoding].word
@@ -69,21 +69,21 @@ def encode(
     encoding: Encoding,
     residual: Mapping[str, Array] | None = None,
 ) -> tuple[bytes, Arrays | None]:
-    """Return an update's bytes, and the residual to be added next time if this update counts.
+    """Encode an update. Return its bytes, and the residual to carry forward if the update is aggregated.
 
     The same arguments give the same bytes on every machine.
 
     Args:
-        arrays: finite float32 tensors of the layout: the trained weights.
-        base: those that they were trained from; not looked at for ``float32``.
+        arrays: the trained weights, as finite float32 tensors matching the layout.
+        base: the weights that training started from. Ignored for ``float32``.
         layout: float32 tensors only.
-        residual: finite float32 tensors of the layout; None without one. Not looked at for ``float32``, which is exact.
+        residual: finite float32 tensors matching the layout, or None. Ignored for ``float32``, which is lossless.
 
     Returns:
-        safetensors bytes of ``encoded_layout``; and finite float32 tensors of the layout, None for ``float32``.
+        safetensors bytes in ``encoded_layout``, and the new residual: finite float32 tensors, or None for ``float32``.
 
     Raises:
-        ValueError: these are not tensors of the layout.
+        ValueError: the tensors do not match the layout.
     """
     if encoding == "float32":
         return serialise(arrays, layout), None
@@ -102,25 +102,25 @@ def encode(
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A received update that has passed ``check``.
+    """A received update that has passed ``parse_encoded``.
 
     Attributes:
-        values: of each tensor; views into the content.
-        scales: of each tensor; empty for ``float32``.
+        values: each tensor's encoded values, as views into the received bytes.
+        scales: each tensor's scale; empty for ``float32``.
     """
 
     values: Mapping[str, Values]
     scales: Mapping[str, float]
 
     def elsewhere(self, move: Callable[[NDArray[Any]], Values]) -> "Encoded":
-        """Return this update with its arrays replaced by what ``move`` returns, such as copies in a file."""
+        """Return a copy with ``transform`` applied to each array, for example to read it from a file instead."""
         return Encoded({name: move(np.asarray(values)) for name, values in self.values.items()}, self.scales)
 
     def restored(self, base: Weights) -> dict[str, Numbers]:
-        """Return the update's weights, to be read part by part.
+        """Return the update's weights, which are decoded lazily, chunk by chunk.
 
         Args:
-            base: finite numbers for each tensor of the layout; not looked at for ``float32``.
+            base: the finite weights of the base model. Ignored for ``float32``.
         """
         if not self.scales:
             return dict(self.values)
@@ -131,15 +131,15 @@ class Encoded:
 
 
 def check(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) -> Encoded:
-    """Check an update that another node sent, and return it without a copy.
+    """Parse and validate an update from another node, without copying it.
 
     Args:
-        content: all of its bytes.
+        content: the complete encoded update.
         layout: float32 tensors only.
-        encoding: what was agreed on.
+        encoding: the round's encoding.
 
     Raises:
-        RemoteError: it is not exactly the tensors of ``encoded_layout``, or holds a scale or a value that can't be.
+        RemoteError: the tensors do not match ``encoded_layout`` exactly, or a scale or a value is out of range.
     """
     if encoding == "float32":
         return Encoded(in_memory(parse_update(content, layout)), {})
@@ -158,17 +158,17 @@ def check(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) 
 
 
 class _Wanted:
-    """One tensor's difference plus its residual, in float64: finite for all finite float32 numbers."""
+    """One tensor's delta plus its residual. Computed in float64, so it is finite for all finite float32 inputs."""
 
     def __init__(self, after: Array, before: Array, residual: Array | None) -> None:
         if not after.shape == before.shape == (after.shape if residual is None else residual.shape):
-            raise ValueError("the weights, their base and the residual are not of one shape")
+            raise ValueError("the weights, the base and the residual differ in shape")
         self._after, self.before = after.reshape(-1), before.reshape(-1)
         self._residual = None if residual is None else residual.reshape(-1)
         self.count = self._after.size
 
     def part(self, part: slice) -> NDArray[np.float64]:
-        """Return a part of it."""
+        """Compute one chunk."""
         wanted = self._after[part].astype(np.float64)
         wanted -= self.before[part]
         if self._residual is not None:
@@ -176,15 +176,15 @@ class _Wanted:
         return wanted
 
     def largest(self) -> float:
-        """Return its largest absolute value; 0 if it is empty."""
+        """Return the largest absolute value, or 0 for an empty tensor."""
         return max((float(np.abs(self.part(part)).max()) for part in parts(self.count)), default=0.0)
 
 
 def _rounded(wanted: _Wanted, form: _Form) -> tuple[NDArray[Any], np.float32, Array]:
-    """Return the rounded numbers, their scale, and the residual."""
+    """Return the quantized values, their scale, and the residual."""
     scale = np.float32(wanted.largest() / form.largest)
     if scale < _FLOAT32.tiny:
-        scale = np.float32(0.0)  # too small to divide by on every processor: all of it is residual
+        scale = np.float32(0.0)  # not every CPU can divide by a subnormal, so the whole delta becomes residual
     values, rest = np.zeros(wanted.count, form.type), np.empty(wanted.count, np.float32)
     for part in parts(wanted.count):
         exact, before = wanted.part(part), wanted.before[part]
@@ -197,10 +197,10 @@ def _rounded(wanted: _Wanted, form: _Form) -> tuple[NDArray[Any], np.float32, Ar
 
 
 def _sum(scale: float, before: NDArray[np.float32], values: NDArray[Any]) -> NDArray[np.float32]:
-    """Return the base plus the scaled difference, rounded once to float32.
+    """Return the base plus the scaled delta, rounded once to float32.
 
-    Never infinite: the sum is clipped to float32's range. A hostile update gains nothing by that, since it may hold the
-    largest float32 anyway.
+    The result is clipped to the float32 range, so it is never infinite. Clipping gives an attacker no advantage: an
+    update may contain the largest float32 anyway.
     """
     exact = values.astype(np.float64)
     exact *= scale
@@ -209,5 +209,5 @@ def _sum(scale: float, before: NDArray[np.float32], values: NDArray[Any]) -> NDA
 
 
 def _is_in_range(values: NDArray[Any], largest: float) -> bool:
-    """Tell whether all values are within +-``largest``. NaN is not: no comparison with it is true."""
+    """Return whether all values are within +-``limit``. NaN fails, because every comparison with it is false."""
     return values.size == 0 or bool(-largest <= values.min() and values.max() <= largest)

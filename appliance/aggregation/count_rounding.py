@@ -1,7 +1,7 @@
-"""How many rows a site reports in a study whose updates are summed: never the exact number.
+"""Rounding of the row counts that a site reports under secure aggregation.
 
-When a site misses a round, the totals fall by that site's numbers. So a site reports its number of rows in coarse steps
-only, and counts everything else on that many of its rows.
+When a site misses a round, the totals drop by exactly its contribution (a differencing attack). A site therefore rounds
+its row count down to a coarse grid, and computes all other statistics on a subset of that size.
 """
 
 import numpy as np
@@ -9,15 +9,15 @@ from numpy.typing import NDArray
 
 
 def coarse(rows: int) -> int:
-    """Return the largest of 0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32 ... that is not above ``rows``."""
+    """Round ``rows`` down to one of 0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, ..."""
     zeros = max(rows.bit_length() - 2, 0)
     return rows >> zeros << zeros
 
 
 def part_of(rows: int) -> NDArray[np.int64]:
-    """Return the places of ``coarse(rows)`` of a site's rows, sorted. The choice doesn't depend on what the rows hold.
+    """Return the sorted indices of ``round_down_count(rows)`` rows, chosen independently of their content.
 
-    It is always the same part. If it were drawn anew, the mean over many rounds would tell how many rows there are.
+    The subset is always the same. With a fresh sample each time, the mean over many rounds would reveal the row count.
     """
     chosen: NDArray[np.int64] = np.random.default_rng(0).permutation(rows)[: coarse(rows)]
     return np.sort(chosen)

@@ -1,6 +1,6 @@
-"""What a site counts when it judges a model on its own held-out cases: whole numbers that can be added over sites.
+"""Evaluation statistics: integers that a site computes on its validation set and that can be added across sites.
 
-All metrics are computed from the sum, as if one site had all the cases.
+All metrics are computed from the total, so they equal the metrics on the pooled validation sets.
 """
 
 import functools
@@ -13,36 +13,36 @@ from numpy.typing import NDArray
 
 from appliance.aggregation import score_histograms, wide_integers
 from appliance.aggregation.wide_integers import Digits
-from appliance.common import metrics as amounts
 from appliance.common.errors import RemoteError
+from appliance.common.metrics import measured
 from appliance.common.model_metadata import Metrics
 
 MOST_CASES = 10_000_000
-"""Of one site: the sum over 100,000 sites fits in 64 bits, whatever each of them claims."""
+"""Maximum samples per site. The total over 100,000 sites fits in 64 bits, whatever they report."""
 MOST_LOSS = 10**15
-"""The largest loss of one case, either way; NaN counts as this loss."""
+"""Maximum absolute loss per sample. A NaN loss is replaced by this value."""
 
 _MILLION = 1_000_000
 _LEVELS = 10
-"""Levels of confidence, equally wide, for the calibration error."""
+"""Number of equal-width confidence bins for the expected calibration error."""
 _SUM_BYTES, _ROWS_BYTES = 16, 8
 _LEVEL_WIDTH = _MILLION // _LEVELS
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Counts:
-    """What was counted on the held-out cases of one site, or of several together.
+    """Evaluation statistics of one site's validation set, or the total of several sites.
 
     Attributes:
-        cases: how many were judged.
-        right: how many answers were right, as the task says.
+        cases: the number of samples evaluated.
+        right: the number of correct predictions, as the task defines them.
         loss: the sum of the losses, in millionths.
-        answers: int64 [3, classes]: true positives, cases predicted to be of the class, cases that are of the class.
-        levels: int64 [3, 10]: for each tenth of confidence the sum of confidences in millionths, the cases whose most
-            likely class was the true one, and all cases; [3, 0] without classes.
-        histograms: int64, of the shape that ``score_histograms.shape`` says.
-        own: the sum of each of the task's own metrics, in millionths, by name.
-        defined: for how many cases each of these has a value.
+        answers: int64 [3, classes]: true positives, predicted samples and actual samples of each class.
+        levels: int64 [3, 10]: for each confidence bin, the sum of confidences in millionths, the number of correct
+            top-1 predictions, and the number of samples. The shape is [3, 0] if there are no classes.
+        histograms: int64 score histograms; see ``score_histograms.histogram_shape``.
+        own: the sum of each custom metric of the task, in millionths, by name.
+        defined: the number of samples for which each custom metric is defined.
     """
 
     cases: int
@@ -56,11 +56,11 @@ class Counts:
 
     @classmethod
     def none(cls, classes: int, metrics: Iterable[str] = ()) -> "Counts":
-        """Return the counts of no cases.
+        """Return the statistics of an empty validation set.
 
         Args:
-            classes: 0 if the task is not a classification.
-            metrics: the names of the task's own metrics.
+            classes: the number of classes; 0 unless the task is classification.
+            metrics: the names of the task's custom metrics.
         """
         levels = _LEVELS if classes else 0
         empty = (np.zeros(shape, np.int64) for shape in ((3, classes), (3, levels), score_histograms.shape(classes)))
@@ -69,18 +69,18 @@ class Counts:
 
     @classmethod
     def of(cls, cases: int, right: int, loss: float) -> "Counts":
-        """Return what a task without classes counts; ``loss`` is the mean."""
+        """Build the statistics of a task without classes. ``loss`` is the mean loss."""
         return cls(cases, right, _millionths(loss, cases), *_arrays(cls.none(0)))
 
     @classmethod
     def of_classes(cls, logits: NDArray[np.floating], targets: NDArray[np.int64], right: int, loss: float) -> "Counts":
-        """Return what a classification counts.
+        """Build the statistics of a classification task.
 
         Args:
-            logits: [cases, classes].
-            targets: the true classes, [cases], each from 0 to classes - 1.
-            right: how many answers the task calls right.
-            loss: the mean.
+            logits: [samples, classes].
+            targets: the true labels, [samples], each from 0 to classes - 1.
+            right: the number of correct predictions, as the task defines them.
+            loss: the mean loss.
         """
         cases, classes = logits.shape
         largest = float(np.finfo(np.float32).max)
@@ -97,9 +97,9 @@ class Counts:
         return cls(cases, right, _millionths(loss, cases), np.array(answers, np.int64), levels, histograms)
 
     def with_own(self, means: Mapping[str, float], defined: Mapping[str, int] | None = None) -> "Counts":
-        """Return these counts with the task's own metrics: the mean of each over the cases, by name.
+        """Return a copy with the task's custom metrics, given as means by name.
 
-        ``defined``: for how many cases each has a value, if not for all. The mean is over these.
+        ``defined`` gives the number of samples that each mean is taken over. The default is all samples.
         """
         rows = dict.fromkeys(means, self.cases) if defined is None else dict(defined)
         own = {name: _millionths(mean, rows[name]) if rows[name] else 0 for name, mean in means.items()}
@@ -107,12 +107,12 @@ class Counts:
 
     @classmethod
     def parse(cls, content: bytes, classes: int, metrics: Iterable[str] = ()) -> "Counts":
-        """Return the counts of one site. Raises RemoteError if they are not valid, or contradict each other."""
+        """Decode one site's statistics. Raises RemoteError if they are malformed or inconsistent."""
         none, length = cls.none(classes, metrics), encoded_length(classes)
         sums_end = length + _SUM_BYTES * len(none.own)
-        # Updates of commit b76272b, stored or sent, lack ``defined``: each metric has a value for all cases.
+        # Updates stored or sent by commit b76272b lack ``defined``; their metrics are defined for all samples.
         if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(none.own)):
-            raise RemoteError("the counts' length is wrong")
+            raise RemoteError("the evaluation statistics have the wrong length")
         shapes = [each.shape for each in _arrays(none)]
         places = range(length, sums_end, _SUM_BYTES)
         own = {name: _sum_at(place, content) for name, place in zip(none.own, places, strict=True)}
@@ -127,14 +127,14 @@ class Counts:
         arrays = (each.reshape(shape) for each, shape in zip((answers, levels, histograms), shapes, strict=True))
         counts = cls(cases, right, loss, *arrays, own=own, defined=dict(zip(own, rows, strict=True)))
         if problem := _contradiction(counts):
-            raise RemoteError(f"the counts contradict each other: {problem}")
+            raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
     @classmethod
     def summed(cls, sums: Digits, none: "Counts", sites: int) -> "Counts":
-        """Return the counts of several sites, whose encodings were added digit by digit.
+        """Decode the total of several sites, whose encodings were added digit by digit.
 
-        Raises RemoteError if they contradict each other.
+        ``none`` supplies the classes and metric names. Raises RemoteError if the total is inconsistent.
         """
         wide = 2 + none.answers.size + none.levels.size
         lengths = _SUM_BYTES, 8 * wide, 4 * none.histograms.size, _SUM_BYTES * len(none.own)
@@ -152,15 +152,15 @@ class Counts:
             defined=dict(zip(none.own, wide_integers.totals(defined, _ROWS_BYTES).tolist(), strict=True)),
         )
         if problem := _contradiction(counts, sites):
-            raise RemoteError(f"the counts contradict each other: {problem}")
+            raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
     def parsed(self, content: bytes) -> "Counts":
-        """Return one site's counts of as many classes, and of the same metrics. Raises RemoteError."""
+        """Decode one site's statistics, expecting this instance's classes and metrics. Raises RemoteError."""
         return Counts.parse(content, self.classes, self.own)
 
     def __add__(self, other: "Counts") -> "Counts":
-        """Return the counts of both together. Raises ValueError if they have other classes or metrics."""
+        """Add element-wise. Raises ValueError if the classes or metrics differ."""
         if self.classes != other.classes:
             raise ValueError(f"counts of {self.classes} and of {other.classes} classes")
         if self.own.keys() != other.own.keys():
@@ -173,37 +173,37 @@ class Counts:
         return Counts(*numbers, own=own, defined=defined)
 
     def __eq__(self, other: object) -> bool:
-        """Tell whether all numbers are equal."""
+        """Compare by value."""
         if not isinstance(other, Counts):
             return NotImplemented
         return all(np.array_equal(getattr(self, each.name), getattr(other, each.name)) for each in fields(self))
 
-    __hash__ = None  # type: ignore[assignment]  # compared by value, and arrays have no hash
+    __hash__ = None  # type: ignore[assignment]  # compared by value, and arrays are unhashable
 
     @property
     def classes(self) -> int:
-        """How many classes there are; 0 if the task is not a classification."""
+        """The number of classes; 0 unless the task is classification."""
         return len(self.answers[0])
 
     def encode(self) -> bytes:
-        """Return the bytes of one site's counts; all sites' have the same length.
+        """Encode one site's statistics. The length is the same for all sites.
 
-        Raises ValueError for more than ``MOST_CASES``.
+        Raises ValueError for more than ``MOST_CASES`` samples.
         """
         if self.cases > MOST_CASES:
-            raise ValueError(f"{self.cases} cases are too many for one site")
+            raise ValueError(f"{self.cases} samples are too many for one site")
         wide = np.concatenate([[self.cases, self.right], self.answers.ravel(), self.levels.ravel()])
         loss, *own = (each.to_bytes(_SUM_BYTES, "little", signed=True) for each in (self.loss, *self.own.values()))
         rows = np.array([*self.defined.values()], "<u8").tobytes()
         return b"".join([loss, wide.astype("<u8").tobytes(), self.histograms.astype("<u4").tobytes(), *own, rows])
 
     def metrics(self) -> Metrics | None:
-        """Return the metrics of all cases together; None without cases."""
+        """Compute the metrics over all samples, or return None if there are no samples."""
         if not self.cases:
             return None
         accuracy, loss = self.right / self.cases, self.loss / _MILLION / self.cases
         means = {name: total / _MILLION / rows for name, total in self.own.items() if (rows := self.defined[name])}
-        own = amounts.measured(means)
+        own = measured(means)
         if not self.classes:
             return Metrics(accuracy, loss, self.cases, own=own)
         confidence, hits, _ = self.levels
@@ -221,7 +221,7 @@ class Counts:
 
 @functools.cache
 def encoded_length(classes: int) -> int:
-    """Return the length of one site's counts in bytes, without own metrics: the same for every site and model."""
+    """Return the encoded size in bytes, excluding custom metrics. It depends only on the number of classes."""
     return len(Counts.none(classes).encode())
 
 
@@ -230,7 +230,7 @@ def _arrays(counts: Counts) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArr
 
 
 def _millionths(loss: float, cases: int) -> int:
-    """Return the sum of ``cases`` losses whose mean is ``loss``, in millionths."""
+    """Return the total loss in millionths, given the mean loss and the number of samples."""
     return (
         MOST_LOSS * _MILLION * cases
         if math.isnan(loss)
@@ -242,25 +242,25 @@ def _sum_at(place: int, content: bytes) -> int:
     return int.from_bytes(content[place : place + _SUM_BYTES], "little", signed=True)
 
 
-def _contradiction(counts: Counts, sites: int = 1) -> str | None:  # noqa: PLR0911 - one return for each contradiction
-    """Return which counts of so many sites can't be true together; negative ones are ruled out before."""
+def _contradiction(counts: Counts, sites: int = 1) -> str | None:  # noqa: PLR0911 - one return per check
+    """Name the statistics that are inconsistent, or return None. The caller has ruled out negative counts."""
     cases = counts.cases
     sums = map(abs, (counts.loss, *counts.own.values()))
     if cases > MOST_CASES * sites or counts.right > cases or max(sums) > MOST_LOSS * _MILLION * cases:
-        return "cases, right answers and loss"
+        return "samples, correct predictions and loss"
     if any(rows > cases or (counts.own[name] and not rows) for name, rows in counts.defined.items()):
-        return "the task's own metrics"
+        return "custom metrics"
     if not counts.classes:
         return None
     hit, predicted, actual = counts.answers
     if (hit > np.minimum(predicted, actual)).any() or not predicted.sum() == actual.sum() == cases:
-        return "answers by class"
+        return "predictions by class"
     confidence, hits, level = counts.levels
     if (hits > level).any() or level.sum() != cases or hits.sum() != hit.sum():
-        return "answers by confidence"
+        return "predictions by confidence"
     lowest = np.arange(_LEVELS) * _LEVEL_WIDTH * level
     if (confidence < lowest).any() or (confidence > lowest + _LEVEL_WIDTH * level).any():
         return "confidence"
     scored = actual[counts.classes - len(counts.histograms) :]
     by_score = counts.histograms.sum(2)
-    return None if np.array_equal(by_score, np.stack([scored, cases - scored], 1)) else "cases by score"
+    return None if np.array_equal(by_score, np.stack([scored, cases - scored], 1)) else "samples by score"

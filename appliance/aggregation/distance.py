@@ -1,4 +1,4 @@
-"""How far two models are apart, tensor by tensor and as a whole."""
+"""Distances between two models, per tensor and overall."""
 
 import math
 from collections.abc import Mapping
@@ -12,12 +12,12 @@ _Weights = Mapping[str, NDArray[np.float32]]
 
 @dataclass(frozen=True, slots=True)
 class Distance:
-    """The distance from the weights a to the weights b.
+    """The distance from weights a to weights b.
 
     Attributes:
         norm: the L2 norm of b - a.
-        relative: ``norm`` as a share of the norm of a; infinite if a is all 0 and b is not.
-        largest: the greatest |b - a| of one number.
+        relative: ``norm`` divided by the norm of a; infinite if a is zero and b is not.
+        max_abs: the largest element of |b - a|.
     """
 
     norm: float
@@ -27,9 +27,9 @@ class Distance:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """Two models' distance, for each tensor by name and for the whole model, and the cosine of the two as long vectors.
+    """Per-tensor and overall distances of two models, and the cosine similarity of their flattened weights.
 
-    The cosine is NaN if one of them is all 0.
+    The cosine similarity is NaN if either model is all zeros.
     """
 
     tensors: dict[str, Distance]
@@ -38,13 +38,13 @@ class Difference:
 
 
 def difference(a: _Weights, b: _Weights) -> Difference:
-    """Compare two models; sums are in float64, one tensor at a time.
+    """Compare two models one tensor at a time, accumulating in float64.
 
     Raises:
-        ValueError: they don't have the same tensors.
+        ValueError: their tensor names or shapes differ.
     """
     if {name: array.shape for name, array in a.items()} != {name: array.shape for name, array in b.items()}:
-        raise ValueError("the two models have not the same tensors")
+        raise ValueError("the two models do not have the same tensors")
     tensors: dict[str, Distance] = {}
     changed, former, later, product, largest = 0.0, 0.0, 0.0, 0.0, 0.0
     for name in sorted(a):

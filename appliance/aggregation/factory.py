@@ -1,4 +1,4 @@
-"""Which strategy a configuration means."""
+"""Creates the aggregation strategy that a study configures."""
 
 from collections.abc import Callable
 
@@ -26,13 +26,13 @@ _SERVER_OPTIMIZERS: dict[str, Callable[[ModelLayout, Aggregation, Arrays], Strat
 
 
 def strategy_for(settings: Aggregation, layout: ModelLayout, base: Callable[[], Arrays]) -> Strategy:
-    """Return a round's strategy, with nothing added yet.
+    """Create the strategy for one round.
 
     Args:
-        settings: which one, how many hostile updates it must bear, and the server optimizers' numbers.
-        layout: the network's tensors, float32 only.
-        base: returns the model that the round's updates are trained from, with the state of whatever strategy made it;
-            asked only by a strategy that needs it.
+        settings: the strategy's name, the number of Byzantine updates to tolerate, and the server optimizer's
+            hyperparameters.
+        layout: the model's tensors, float32 only.
+        base: loads the round's base model, including any optimizer state. Called only if the strategy needs it.
     """
     match settings.strategy:
         case "mean":

@@ -14,7 +14,7 @@ from appliance.common.model_metadata import ModelLayout, TensorLayout
 
 
 class FedAvg:
-    """The weighted mean. Memory: the result, and some parts of the updates, however many they are."""
+    """The sample-weighted mean. Needs memory for the result and a few chunks, regardless of the number of updates."""
 
     def __init__(self, layout: ModelLayout) -> None:
         check_layout(layout)
@@ -22,12 +22,12 @@ class FedAvg:
         self._updates: list[tuple[Weights, int]] = []
 
     def add(self, update: Weights, samples: int) -> None:
-        """As ``Strategy.add``."""
+        """See ``Strategy.add``."""
         check_update(update, samples, self._layout)
         self._updates.append((update, samples))
 
     def result(self) -> Arrays:
-        """Return the weighted mean, float32 tensors of the layout. Raises ValueError if no update was added."""
+        """Return the weighted mean as float32 tensors. Raises ValueError if no update was added."""
         return {tensor.name: self.mean_of(tensor) for tensor in self._layout}
 
     def mean_of(self, tensor: TensorLayout) -> Array:
@@ -43,16 +43,15 @@ class FedAvg:
 
 
 def _exact_sum(terms: Iterable[tuple[NDArray[np.float32], int]], count: int) -> NDArray[np.float64]:
-    """Return the sum of all values times their weights, which does not depend on the order of the terms.
+    """Return the weighted sum by compensated summation, so that it does not depend on the order of the terms.
 
-    A float32 times a sample count below 2**29 is exact in float64; what each addition then rounds away is kept beside
-    the sum (TwoSum: Knuth, TAOCP volume 2, section 4.2.2). Together they hold 106 bits, so while the first bit of the
-    largest term and the last one of the smallest are no further apart (weights from 1e-12 to 100 on millions of samples
-    are not), the sum is exact, and an exact sum has no order. A wider span costs exactness far below float32's own
-    rounding.
+    A float32 times a sample count below 2**29 is exact in float64. The rounding error of each addition is accumulated
+    separately (TwoSum: Knuth, TAOCP volume 2, section 4.2.2), which gives 106 bits of precision. The sum is exact, and
+    thus independent of order, if the terms span at most 106 bits. That holds for weights from 1e-12 to 100 with
+    millions of samples. For a wider span, the error stays far below float32 precision.
 
     Args:
-        terms: values of shape (count,), and their weight.
+        terms: pairs of an array of shape (count,) and its weight.
     """
     total, error = np.zeros(count), np.zeros(count)
     for values, weight in terms:

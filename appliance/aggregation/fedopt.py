@@ -1,21 +1,21 @@
-"""Server optimizers: they use the mean of the updates' steps as a gradient, and take a step of their own with it.
+"""Server optimizers (FedOpt), which treat the mean update as a pseudo-gradient.
 
-With x the base model and d the mean of the updates' differences from it, weighted by their samples as in FedAvg:
+Let x be the base model, and d the sample-weighted mean of the updates' deltas from x, as in FedAvg:
 
 - FedAvgM (Hsu et al. 2019, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-  Classification"): m = beta1 m + d; x = x + eta m. Their eta is 1.
+  Classification"): m = beta1 m + d; x = x + eta m. The paper uses eta = 1.
 - FedAdam and FedYogi (Reddi et al. 2021, "Adaptive Federated Optimization", Algorithm 2): m = beta1 m + (1 - beta1) d;
-  x = x + eta m / (sqrt(v) + tau), number by number, where v is
+  x = x + eta m / (sqrt(v) + tau), element-wise, where v is
 
   - for FedAdam: beta2 v + (1 - beta2) d^2
   - for FedYogi: v - (1 - beta2) d^2 sign(v - d^2)
 
-m begins at 0 and v at tau^2, the least that the paper allows; it corrects for this beginning no more than we do. Both
-are state of the global model (``state.py``). A number too large for float32 becomes the largest float32.
+m starts at 0 and v at tau^2, the smallest value that the paper allows. As in the paper, there is no bias correction.
+Both moments are stored in the global model (see ``serialization``). Results are clipped to the float32 range.
 
-BatchNorm's statistics are measured, not trained: they become the mean of the updates', and m and v stay as they are.
+BatchNorm running statistics are not trained parameters. They are averaged, and their m and v stay unchanged.
 
-They trust every update, as FedAvg does, and remember: what a hostile update did stays in m and v for some rounds.
+Like FedAvg, these strategies are not Byzantine-robust, and a poisoned update persists in m and v for several rounds.
 """
 
 from abc import ABC, abstractmethod
@@ -39,14 +39,14 @@ _MEASURED = ("running_mean", "running_var")
 
 
 class _ServerOptimizer(ABC):
-    """FedAvg's mean, then one step. Memory: the base and the new model, both with their state."""
+    """FedAvg followed by one optimizer step. Holds the base and the new model in memory, both with their state."""
 
     moments: ClassVar[tuple[Moment, ...]]
 
     def __init__(self, layout: ModelLayout, settings: Aggregation, base: Mapping[str, Array]) -> None:
-        """``base``: the model that the round's updates were trained from, finite, perhaps with state.
+        """``base`` is the round's base model: finite weights, with or without optimizer state.
 
-        State of another kind of strategy, or state that no step can have made, is ignored.
+        The state is ignored if this optimizer uses different moments, or if it is not finite or v is negative.
         """
         self._mean = FedAvg(layout)
         self._layout = layout
@@ -59,11 +59,11 @@ class _ServerOptimizer(ABC):
         )
 
     def add(self, update: Weights, samples: int) -> None:
-        """As ``Strategy.add``."""
+        """See ``Strategy.add``."""
         self._mean.add(update, samples)
 
     def result(self) -> Arrays:
-        """As ``Strategy.result``. Raises ValueError if no update was added."""
+        """See ``Strategy.result``. Raises ValueError if no update was added."""
         result: Arrays = {}
         for tensor in self._layout:
             before = [self._base[tensor.name], *(self._moment(moment, tensor) for moment in self.moments)]
@@ -80,7 +80,7 @@ class _ServerOptimizer(ABC):
         return np.broadcast_to(np.float32(beginning), tensor.shape)
 
     def _stepped(self, mean: Array, before: list[Array]) -> list[Array]:
-        """Return a tensor and its moments after the step, float32, from what they were ``before``."""
+        """Return a tensor and its moments after the step, as float32, given their values ``before`` it."""
         after = [np.empty(mean.size, np.float32) for _ in before]
         flat_mean, flat = mean.reshape(-1), [values.reshape(-1) for values in before]
         for part in parts(mean.size):
@@ -92,11 +92,11 @@ class _ServerOptimizer(ABC):
 
     @abstractmethod
     def _step(self, change: _Numbers, *moments: _Numbers) -> tuple[_Numbers, ...]:
-        """Return what is added to the model, and the new moments, from the mean of the updates' changes."""
+        """Return the step to add to the model, and the new moments, given the mean delta."""
 
 
 class FedAvgM(_ServerOptimizer):
-    """Momentum: each round's change goes on, less and less, in the rounds that follow."""
+    """FedAvg with server momentum."""
 
     moments = ("first",)
 
@@ -106,7 +106,7 @@ class FedAvgM(_ServerOptimizer):
 
 
 class FedAdam(_ServerOptimizer):
-    """A pace of its own for each number: what has changed much lately is changed less."""
+    """Adam on the server: each parameter's learning rate adapts to its recent deltas."""
 
     moments = ("first", "second")
 
@@ -121,7 +121,7 @@ class FedAdam(_ServerOptimizer):
 
 
 class FedYogi(FedAdam):
-    """As FedAdam; but the second moment sinks no faster than the latest changes' squares allow."""
+    """FedAdam with an additive update of the second moment, whose decrease is bounded by the squared delta."""
 
     def _second(self, second: _Numbers, square: _Numbers) -> _Numbers:
         return second - (1 - self._settings.second_momentum) * square * np.sign(second - square)

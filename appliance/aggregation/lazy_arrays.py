@@ -1,4 +1,4 @@
-"""A model's numbers, read part by part: from arrays in memory, or from wherever else they are kept."""
+"""Flat arrays that are read chunk by chunk, so that a model need not be in memory as a whole."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
@@ -9,31 +9,31 @@ from numpy.typing import NDArray
 from appliance.aggregation.serialization import Array
 
 AT_ONCE = 1 << 15
-"""Numbers at once: float64 temporaries of them (256 KiB each) stay in the processor's cache, and are bounded."""
+"""Elements per chunk. It bounds float64 temporaries to 256 KiB each, which fits in the CPU cache."""
 
 
 class Values(Protocol):
-    """A sequence of numbers of any type that doesn't change, such as an array of shape (count,)."""
+    """An immutable one-dimensional array of any dtype that is read by slicing. A flat NumPy array qualifies."""
 
     def __len__(self) -> int:
-        """Return how many they are."""
+        """Return the number of elements."""
 
     def __getitem__(self, part: slice, /) -> NDArray[Any]:
-        """Return a part, of shape (stop - start,); ``part`` is one of ``parts``, or lies in one."""
+        """Read a slice from ``chunk_slices``, or a part of one. The result has shape (stop - start,)."""
 
 
 class Numbers(Values, Protocol):
-    """``Values`` that are float32."""
+    """A ``LazyArray`` of float32."""
 
     def __getitem__(self, part: slice, /) -> NDArray[np.float32]:
-        """As ``Values``."""
+        """See ``LazyArray``."""
 
 
 class Combined:
-    """Numbers that are calculated from a base and an update of it when they are read.
+    """An array that is computed on access from a base array and an update.
 
     Args:
-        combine: calculates a part from the same part of both.
+        combine: computes a chunk from the corresponding chunks of both.
     """
 
     def __init__(
@@ -51,14 +51,14 @@ class Combined:
 
 
 Weights = Mapping[str, Numbers]
-"""By the tensors' names."""
+"""A model's flattened tensors, by name."""
 
 
 def in_memory(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Return arrays of any shape as numbers in a row, without a copy if they are contiguous."""
+    """Flatten each array. Contiguous arrays are not copied."""
     return {name: array.reshape(-1) for name, array in arrays.items()}
 
 
 def parts(count: int, at_once: int = AT_ONCE) -> Iterator[slice]:
-    """Yield slices that split ``count`` numbers, in order, into parts of ``at_once``."""
+    """Yield consecutive slices of at most ``chunk_size`` elements that cover ``count`` elements."""
     return (slice(start, min(start + at_once, count)) for start in range(0, count, at_once))

@@ -1,10 +1,11 @@
-"""Norm clipping (Sun et al. 2019, "Can You Really Backdoor Federated Learning?"), with a bound from the round itself.
+"""Norm clipping (Sun et al. 2019, "Can You Really Backdoor Federated Learning?") with an adaptive bound.
 
-An update's difference from the base model is scaled down to at most the bound; then comes FedAvg. The bound is the
-median of the norms of this round's differences: with f hostile updates of n > 2f it lies between the norms of two
-honest ones, and nobody has to choose it. The weights are bounded, too: none is above the median of the sample counts,
-for a count is only a claim. At least n // 2 + 1 updates then weigh that much, so f hostile ones have at most the share
-f / (n // 2 + 1), and move the model by at most that share of the bound. Equal shards weigh the same, as in FedAvg.
+Each update's delta from the base model is clipped to an L2 bound, and FedAvg is applied. The bound is the median norm
+of the round's deltas. It needs no tuning, and with f Byzantine updates among n > 2f it lies between two honest norms.
+
+Sample counts are self-reported, so they are capped at their median as well. At least n // 2 + 1 updates then have the
+maximum weight. The f Byzantine updates thus have at most f / (n // 2 + 1) of the total weight, and move the model by at
+most that fraction of the bound. Sites with equal sample counts have equal weights, as in FedAvg.
 """
 
 import functools
@@ -22,19 +23,19 @@ from appliance.common.model_metadata import ModelLayout
 
 
 class NormClipping:
-    """The weighted mean of updates that were brought near enough to the base model."""
+    """The weighted mean of the updates after clipping their deltas."""
 
     def __init__(self, layout: ModelLayout, attackers: int, base: Weights) -> None:
-        """``base``: the model that the round's updates were trained from. More than twice the attackers are needed."""
+        """``base`` is the round's base model. More than 2 * ``attackers`` updates are required."""
         self._updates = HeldUpdates(layout, 2 * attackers + 1)
         self._base = base
 
     def add(self, update: Weights, samples: int) -> None:
-        """As ``Strategy.add``."""
+        """See ``Strategy.add``."""
         self._updates.add(update, samples)
 
     def result(self) -> Arrays:
-        """As ``Strategy.result``."""
+        """See ``Strategy.result``."""
         held, layout = self._updates.in_order(), self._updates.layout
         norms = [math.sqrt(squared_distances([update.weights, self._base], layout)[0, 1]) for update in held]
         bound = median_low(norms)
@@ -51,7 +52,7 @@ class NormClipping:
 
 
 def _nearer(scale: float, base: NDArray[np.float32], update: NDArray[np.float32]) -> NDArray[np.float32]:
-    """Return the base plus ``scale``, below 1, times the update's difference from it."""
+    """Return ``base + scale * (update - base)``, for a ``scale`` below 1."""
     moved = update.astype(np.float64)
     moved -= base
     moved *= scale

@@ -1,42 +1,42 @@
-"""How well a score tells one class from the others, from whole numbers that can be added over sites.
+"""Score histograms that can be added across sites, for one-vs-rest AUROC and average precision.
 
-Each site counts its cases by score: those of the class ("positives") and all others ("negatives") apart. The counts of
-all sites together give the areas under the ROC curve and under the curve of precision and recall.
+For each class, a site bins the scores of its positive and its negative samples separately. The histograms summed over
+all sites give the areas under the ROC curve and the precision-recall curve.
 
-The score is the log-odds of the class: unlike a probability it never rounds to 1, however sure the network is. The bins
-are finest at the score of a guess and become wider on both sides. They cover all numbers, so no score is cut off.
+The score is the log-odds of the class, which, unlike a probability, does not saturate at 1 for confident predictions.
+Bins are narrowest at chance level and widen on both sides. They cover the whole real line, so no score is clipped.
 """
 
 import numpy as np
 from numpy.typing import NDArray
 
 _MOST_CLASSES = 100
-"""With more classes there are no histograms: they would be longer than many models."""
+"""Tasks with more classes get no histograms, which would be larger than many models."""
 _BINS, _LEAST_BINS = 5000, 200
-"""How many bins all classes share, and the fewest of one class. With 5,000, the areas are exact to 0.001 if 20 cases of
-10,000 are positive.
+"""Total bins across all classes, and the minimum per class. With 5,000 bins, the areas are accurate to 0.001 if 20 of
+10,000 samples are positive.
 """
 _SCALE = 2.0
-"""How far from a guess the bins become 2.8 times as wide."""
+"""Distance from chance level, in log-odds, at which bins are 2.8 times as wide."""
 _STEPS = 8
-"""Parts of a bin, between which the counts are interpolated."""
+"""Number of sub-bins over which the count of a bin is interpolated."""
 
 
 def shape(classes: int) -> tuple[int, int, int]:
-    """Return (classes with a histogram, 2, bins): positives and negatives. Of two classes only the second has one."""
+    """Return (scored classes, 2, bins); axis 1 is positives and negatives. Binary tasks score only class 1."""
     scored = 1 if classes == 2 else classes if classes <= _MOST_CLASSES else 0
     return scored, 2, max(_BINS // scored, _LEAST_BINS) if scored else 0
 
 
 def log_odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return log(p / (1 - p)) of each class, [cases, classes], from finite logits of that shape."""
+    """Return log(p / (1 - p)) for each class, given finite logits. Both have shape [samples, classes]."""
     rows, top = np.arange(len(logits)), logits.argmax(1)
     best = logits[rows, top]
     others = logits.copy()
     others[rows, top] = -np.inf
     rest = np.logaddexp.reduce(others, axis=1)
     total = np.logaddexp(best, rest)[:, None]
-    # Of the likeliest class 1 - p may round to 0. Of the others it is at least a half.
+    # For the top class, 1 - p may round to 0. For all other classes it is at least 0.5.
     others -= total
     odds = others - np.log1p(-np.minimum(np.exp(others), 0.5))
     odds[rows, top] = best - rest
@@ -44,11 +44,11 @@ def log_odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return whole numbers of ``shape``, the lowest scores first.
+    """Return integer histograms of shape ``histogram_shape(classes)``, in order of ascending score.
 
     Args:
-        odds: log-odds, [cases, classes].
-        targets: the true classes, [cases].
+        odds: log-odds, [samples, classes].
+        targets: the true labels, [samples].
     """
     classes = odds.shape[1]
     scored, sides, bins = shape(classes)
@@ -62,14 +62,14 @@ def histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> NDArray
 
 
 def areas(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> tuple[float, float]:
-    """Return the area under the ROC curve and the average precision, of histograms that both have cases."""
+    """Return the AUROC and the average precision. Both histograms must be non-empty."""
     cases = np.pad((positives + negatives).astype(np.float64), 1)
-    # Equal scores lie alone in a bin; they are one threshold. Scores of a smooth distribution have neighbours.
+    # Treat an isolated peak as tied scores, which form one threshold. A smooth distribution also fills adjacent bins.
     equal = cases[1:-1] > 4 * (cases[:-2] + cases[2:]) + 16
     positive, negative = _refined(positives, equal), _refined(negatives, equal)
     found, mistaken = positive.cumsum(), negative.cumsum()
     below = negative.sum() - mistaken + negative / 2
-    # The half is a positive's own place: precision at the first one of all is 1 of 1.
+    # The 0.5 counts the positive sample itself, so the precision at the top-ranked sample is 1/1.
     reached = found - positive / 2 + 0.5
     between = reached / (reached + mistaken - negative / 2)
     at_end = found / np.maximum(found + mistaken, 1.0)
@@ -84,7 +84,7 @@ def _bins(values: NDArray[np.float64], bins: int) -> NDArray[np.int64]:
 
 
 def _refined(counts: NDArray[np.int64], equal: NDArray[np.bool_]) -> NDArray[np.float64]:
-    """Return the counts of each bin's parts, the highest scores first: on a line between the neighbours' counts."""
+    """Split bins into sub-bins by linear interpolation between their neighbours, in order of descending score."""
     padded = np.pad(counts.astype(np.float64), 1)
     slope = np.clip((padded[2:] - padded[:-2]) / 2 / np.maximum(padded[1:-1], 1.0), -2, 2)
     places = (np.arange(_STEPS) + 0.5) / _STEPS - 0.5
@@ -95,5 +95,5 @@ def _refined(counts: NDArray[np.int64], equal: NDArray[np.bool_]) -> NDArray[np.
 
 
 def _share(value: float) -> float:
-    """Return a share, cut to 0 or 1 where rounding has put it outside."""
+    """Clamp a value to [0, 1], which rounding errors may have left."""
     return min(max(float(value), 0.0), 1.0)

@@ -1,11 +1,16 @@
-"""A model's bytes: the safetensors format, written canonically and read strictly, without a copy.
+"""Model serialization: a canonical writer and a strict zero-copy reader for the safetensors format.
 
-Format (safetensors 0.x, https://github.com/huggingface/safetensors): 8 bytes little-endian length of the header; the
-header, JSON, ``{name: {"dtype", "shape", "data_offsets": [begin, end]}}``, padded with spaces; the tensors' bytes.
+Format (safetensors 0.x, https://github.com/huggingface/safetensors): the header length (8 bytes, little-endian); the
+JSON header, ``{name: {"dtype", "shape", "data_offsets": [begin, end]}}``, padded with spaces; the tensor data.
 
-The library is not used here for two reasons. Its readers copy every tensor, so an aggregator would hold each update
-twice. And a model's digest is part of the protocol, so its bytes must not change with a library's version. The tests
-compare reading and writing with the library.
+The safetensors library is not used, for two reasons. Its readers copy every tensor, so an aggregator would hold each
+update twice. And a model's digest is part of the protocol, so its bytes must not depend on a library version. The tests
+check both reading and writing against the library.
+
+A global model may also carry the state of a server optimizer: one extra tensor per model tensor for each moment. The
+state thus survives a leader change, because the digest covers it and a quorum stores it before the commit. Every node
+can read a model with any state or none, whatever its own strategy. Updates carry no state; see
+``update_validation.parse_update``.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,10 +30,10 @@ Arrays = dict[str, Array]
 """A model's tensors by name, float32."""
 
 _DTYPES: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "F16": np.dtype("<f2"), "I8": np.dtype("i1")}
-"""By safetensors' names. A model's tensors are F32; the others are those of encoded updates."""
+"""Keyed by safetensors dtype name. Models use F32; the others occur in compressed updates."""
 _PREFIX = 8
 MOST_HEADER_BYTES = 16 * 2**20
-"""For models that this site's own trainer made: enough for 100,000 tensors."""
+"""Header limit for models from this site's own trainer; enough for 100,000 tensors."""
 _METADATA = "__metadata__"
 _Offset = Annotated[int, Meta(ge=0, lt=2**53)]
 
@@ -44,38 +49,38 @@ _entry_decoder: msgspec.json.Decoder[_Entry] = msgspec.json.Decoder(_Entry)
 
 
 Facts = Mapping[str, str]
-"""What stands in a model beside its tensors: the metadata of safetensors."""
+"""The string metadata in a safetensors header."""
 
 
 def serialise(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, facts: Facts | None = None) -> bytes:
-    """Return a model's safetensors bytes: the same arrays give the same bytes on every node.
+    """Serialize tensors to safetensors bytes. The same arrays give the same bytes on every node.
 
     Args:
-        arrays: exactly the tensors of ``layout``, each of its shape and type.
-        layout: sorted by name, which is also the order of the bytes.
-        facts: in the order of the bytes.
+        arrays: exactly the tensors of ``layout``, with matching shapes and dtypes.
+        layout: sorted by name; tensors are written in this order.
+        metadata: written in iteration order.
 
     Raises:
-        ValueError: if the arrays are not those of the layout.
+        ValueError: the arrays do not match the layout.
     """
     if len(arrays) != len(layout):
-        raise ValueError(f"{len(arrays)} tensors, and the layout has {len(layout)}")
+        raise ValueError(f"got {len(arrays)} tensors, but the layout has {len(layout)}")
     views = [_bytes_of(arrays[tensor.name], tensor) for tensor in layout]
     header = _header(layout, facts)
     return join([header, *views], len(header) + size_of(layout))
 
 
 def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
-    """Return the tensors as read-only views into ``content``, which they keep alive; their values unchecked.
+    """Return the tensors as read-only views that keep ``content`` alive. Their values are not validated.
 
-    They are float32 where the layout says F32, as a model's does. The sender's header decides whether they are aligned.
+    F32 tensors are returned as float32. Alignment depends on the sender's header.
 
     Args:
-        content: a model's bytes, all of them.
-        layouts: at least one, no two with equally many tensors. The content must have exactly one of them.
+        content: the complete serialized model.
+        layouts: one or more layouts, each with a different number of tensors. The content must match one exactly.
 
     Raises:
-        RemoteError: if these are not the bytes of a model of such a layout; a reason quotes nothing from the bytes.
+        RemoteError: the content is malformed or matches no layout. The reason never quotes the content.
     """
     entries, start = _read_header(content, layouts)
     layout = next((each for each in layouts if len(each) == len(entries)), layouts[0])
@@ -95,10 +100,10 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
 
 
 def layout_of(content: bytes | memoryview) -> ModelLayout:
-    """Return the tensors that a model's header names; only the header is read.
+    """Read a model's layout from its header, without touching the tensor data.
 
     Raises:
-        RemoteError: these are not the bytes of a model of float32 tensors, or some are missing.
+        RemoteError: the content is not a model of float32 tensors, or is truncated.
     """
     entries, start = _entries(content, MOST_HEADER_BYTES)
     layout = tuple(TensorLayout(name, "F32", entries[name].shape) for name in sorted(entries))
@@ -109,7 +114,7 @@ def layout_of(content: bytes | memoryview) -> ModelLayout:
 
 
 def facts_of(content: bytes | memoryview) -> dict[str, str]:
-    """Return what a model says beside its tensors. Raises RemoteError if these are not the bytes of a model."""
+    """Read a model's metadata. Raises RemoteError if the header is malformed."""
     raw = _raw_entries(content, MOST_HEADER_BYTES)[0].get(_METADATA)
     try:
         return {} if raw is None else msgspec.json.decode(raw, type=dict[str, str])
@@ -118,22 +123,21 @@ def facts_of(content: bytes | memoryview) -> dict[str, str]:
 
 
 def count_of(tensor: TensorLayout) -> int:
-    """Return how many numbers a tensor holds."""
+    """Return the number of elements in a tensor."""
     return int(np.prod(tensor.shape, dtype=np.int64))
 
 
 def size_of(layout: ModelLayout) -> int:
-    """Return how many bytes a model's tensors have, all together."""
+    """Return the total size of a model's tensor data in bytes."""
     return sum(map(_size_of, layout))
 
 
 def _size_of(tensor: TensorLayout) -> int:
-    """Return how many bytes a tensor has."""
     return count_of(tensor) * _DTYPES[tensor.dtype].itemsize
 
 
 def _header(layout: ModelLayout, facts: Facts | None = None) -> bytes:
-    """Return the length and the header, padded to a multiple of 8 so that the numbers after it are aligned."""
+    """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
     entries: dict[str, _Entry | Facts] = {_METADATA: facts} if facts else {}
     begin = 0
     for tensor in layout:
@@ -148,14 +152,14 @@ def _header(layout: ModelLayout, facts: Facts | None = None) -> bytes:
 def _bytes_of(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
     if tensor.dtype not in _DTYPES or array.dtype != _DTYPES[tensor.dtype] or array.shape != tensor.shape:
         raise ValueError(
-            f"{tensor.name} is {array.dtype}{array.shape}, and the layout says {tensor.dtype}{tensor.shape}"
+            f"{tensor.name} is {array.dtype}{array.shape}, but the layout expects {tensor.dtype}{tensor.shape}"
         )
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
 def _read_header(content: bytes | memoryview, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
-    """Return the entries by name, and where the tensors' bytes start."""
-    # A header longer than any that these layouts can need is refused unread: JSON takes many times its size in memory.
+    """Return the header entries by name, and the offset of the tensor data."""
+    # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
     return _entries(content, 4096 + 4 * max(len(_header(layout)) for layout in layouts))
 
 
@@ -185,74 +189,66 @@ def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:
         raise RemoteError(f"the tensor {tensor.name} is not of shape {list(tensor.shape)}")
     begin, end = entry.data_offsets
     if end - begin != _size_of(tensor):
-        raise RemoteError(f"the tensor {tensor.name} has not as many bytes as its shape says")
+        raise RemoteError(f"the size of the tensor {tensor.name} does not match its shape")
 
 
 def _check_coverage(entries: dict[str, _Entry], available: int) -> None:
-    """Demand that the tensors lie side by side and end with the content: no gap, no overlap, nothing after them."""
+    """Check that the tensors cover the data section exactly: no gaps, overlaps or trailing bytes."""
     position = 0
     for begin, end in sorted(entry.data_offsets for entry in entries.values()):
         if begin != position:
             raise RemoteError("not a safetensors model: its tensors overlap or leave a gap")
         position = end
     if position > available:
-        raise RemoteError("the model is cut short")
+        raise RemoteError("the model is truncated")
     if position < available:
         raise RemoteError("the model has bytes after its last tensor")
 
 
-# A strategy's state: what goes on from one round to the next, and so must outlive the leader that calculated it.
-#
-# It is part of the global model's bytes, as further tensors beside the network's: the digest covers it, a quorum stores
-# it before the commit, and the next leader goes on from it. Each moment (the running first or second power of the steps)
-# has one tensor for each of the network's. Every node reads a model with any state or none, whatever its own strategy is;
-# an update has none, and is read by ``validation.parse_update``.
-
-
 Moment = Literal["first", "second"]
 RESERVED = "aggregation."
-"""Names of state begin with this; those of a network must not."""
+"""Name prefix of optimizer state tensors. Model tensors must not use it."""
 
 _STATES: tuple[tuple[Moment, ...], ...] = ((), ("first",), ("first", "second"))
-"""All states that a model can hold."""
+"""The combinations of moments that a model can carry."""
 
 
 def state_name(moment: Moment, tensor: str) -> str:
-    """Return the name of a moment's tensor that belongs to a tensor of the network."""
+    """Return the name of the tensor that stores one moment of a model tensor."""
     return f"{RESERVED}{moment}/{tensor}"
 
 
 def network_in(content: bytes | memoryview) -> ModelLayout:
-    """Return the network's tensors in a global model, without a strategy's state. Raises as ``layout_of``."""
+    """Read a global model's layout, excluding optimizer state. Raises like ``read_layout``."""
     return tuple(tensor for tensor in layout_of(content) if not tensor.name.startswith(RESERVED))
 
 
 def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
-    """Return a global model's tensors as ``tensors.parse`` does: the network's, and those of its state, if it has one.
+    """Like ``parse``, but also accept and return optimizer state.
 
     Raises:
-        RemoteError: if the bytes are neither the network alone nor the network with a whole state.
+        RemoteError: the content does not match the layout, or has incomplete optimizer state.
     """
     return parse(content, *(_layout_with(moments, layout) for moments in _STATES))
 
 
 def serialise_model(arrays: Mapping[str, Array], layout: ModelLayout, facts: Facts | None = None) -> bytes:
-    """Return a global model's bytes, as ``tensors.serialise`` does.
+    """Like ``serialize``, but also accept optimizer state.
 
     Args:
-        arrays: the tensors of the network and of a whole state, or of the network alone.
-        layout: of the network.
-        facts: what else the model says.
+        arrays: the model's tensors, with either complete optimizer state or none.
+        layout: the model's layout, excluding optimizer state.
+        metadata: stored in the header.
 
     Raises:
-        ValueError: if the tensors are neither.
+        ValueError: the tensors do not match the layout, or the state is incomplete.
     """
     layouts = [_layout_with(moments, layout) for moments in _STATES]
     return serialise(arrays, next((each for each in layouts if len(each) == len(arrays)), layout), facts)
 
 
 def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
-    """Tell whether a model that ``parse_model`` returned holds the state of exactly these moments."""
+    """Return whether a model from ``parse_model`` carries exactly these moments."""
     return len(arrays) == len(_layout_with(moments, layout))
 
 

@@ -1,4 +1,4 @@
-"""The updates of a round, for a strategy that must see them side by side."""
+"""The interface of aggregation strategies, and helpers for those that compare all updates of a round."""
 
 import hashlib
 import math
@@ -14,50 +14,48 @@ from appliance.aggregation.lazy_arrays import Weights, parts
 from appliance.aggregation.serialization import RESERVED, Arrays, count_of
 from appliance.common.model_metadata import ModelLayout
 
-# What every strategy is, and what it demands of an update.
-
 
 class Strategy(Protocol):
-    """Turns the updates of one round into a model; made afresh for each round. The order of updates has no effect."""
+    """Aggregates the updates of one round into a model. Single-use; the order of the updates has no effect."""
 
     def add(self, update: Weights, samples: int) -> None:
-        """Add an update: finite numbers for each tensor of the layout, on ``samples`` (at least 1) training samples.
+        """Add an update: finite weights that match the layout, trained on ``samples`` (at least 1) samples.
 
-        ``result`` reads the numbers, so they must not change until then. Raises ValueError, with nothing added, if they
-        are not of the layout; updates from the network went through ``encoding.check``.
+        The weights are read by ``result`` and must not change until then. Raises ValueError, and adds nothing, if they
+        do not match the layout. Updates from other nodes must have passed ``compression.parse_encoded``.
         """
 
     def result(self) -> Arrays:
-        """Return the model: finite float32 tensors of the layout, and with them the strategy's state, if it has one.
+        """Return the aggregated model as finite float32 tensors, including any optimizer state.
 
-        Raises ValueError if there were fewer updates than the strategy needs to keep its promise.
+        Raises ValueError if there are too few updates for the strategy's guarantee.
         """
 
 
 def check_layout(layout: ModelLayout) -> None:
-    """Raise ValueError unless all tensors are float32, and have names that are not taken for a strategy's state."""
+    """Raise ValueError unless all tensors are float32 and none uses the name prefix of optimizer state."""
     if unknown := [tensor.name for tensor in layout if tensor.dtype != "F32"]:
         raise ValueError(f"only F32 can be averaged, and {unknown[0]} is not")
     if taken := [tensor.name for tensor in layout if tensor.name.startswith(RESERVED)]:
-        raise ValueError(f"names that begin with {RESERVED} are for a strategy's state, and {taken[0]} is a network's")
+        raise ValueError(f"the prefix {RESERVED} is reserved for optimizer state, but the tensor {taken[0]} uses it")
 
 
 def check_update(update: Weights, samples: int, layout: ModelLayout) -> None:
-    """Raise ValueError unless this has the numbers of a model of the layout, and a weight."""
+    """Raise ValueError unless the update matches the layout and has at least one sample."""
     if samples < 1:
         raise ValueError(f"an update on {samples} samples has no weight")
     for tensor in layout:
         if tensor.name not in update or len(update[tensor.name]) != count_of(tensor):
-            raise ValueError(f"the update's tensor {tensor.name} is missing or has not {count_of(tensor)} numbers")
+            raise ValueError(f"the update's tensor {tensor.name} is missing or does not have {count_of(tensor)} values")
 
 
 @dataclass(frozen=True, slots=True)
 class HeldUpdate:
-    """One update, by reference.
+    """A reference to one update.
 
     Attributes:
-        mark: the SHA-256 of its content. Updates are sorted by it, so that the order in which they came can't change a
-            result: by equal scores, or by 0.0 and -0.0, which sort as equal.
+        digest: SHA-256 of its content. Updates are sorted by digest, so that arrival order cannot affect the result
+            through tied scores, or through 0.0 and -0.0, which compare equal.
     """
 
     weights: Weights
@@ -66,17 +64,17 @@ class HeldUpdate:
 
 
 class HeldUpdates:
-    """All updates of one round; nothing is copied."""
+    """Collects the updates of one round without copying them."""
 
     def __init__(self, layout: ModelLayout, least: int) -> None:
-        """``least``: with fewer updates there is no result."""
+        """``min_updates`` is the number of updates required for a result."""
         check_layout(layout)
         self.layout = layout
         self._least = least
         self._held: list[HeldUpdate] = []
 
     def add(self, update: Weights, samples: int) -> None:
-        """As ``Strategy.add``."""
+        """See ``Strategy.add``."""
         check_update(update, samples, self.layout)
         mark = hashlib.sha256(samples.to_bytes(8, "big"))
         for tensor in self.layout:
@@ -85,17 +83,16 @@ class HeldUpdates:
         self._held.append(HeldUpdate(update, samples, mark.digest()))
 
     def in_order(self) -> list[HeldUpdate]:
-        """Return the updates, sorted by their marks. Raises ValueError if they are too few."""
+        """Return the updates sorted by digest. Raises ValueError if there are too few."""
         if len(self._held) < self._least:
-            raise ValueError(f"{len(self._held)} updates were added, and this strategy needs {self._least}")
+            raise ValueError(f"{len(self._held)} updates were added, but this strategy needs {self._least}")
         return sorted(self._held, key=lambda update: update.mark)
 
 
 def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tuple[int, int], float]:
-    """Return the squared Euclidean distance of each two models, in float64: finite, since float32 values are.
+    """Return the pairwise squared Euclidean distances. Computed in float64, so they are finite for float32 inputs.
 
-    The keys are pairs of places, the lower one first. The order of two models has no effect, bit for bit. Each model is
-    read once.
+    Keys are index pairs (i, j) with i < j. Swapping two models gives a bit-identical distance. Each model is read once.
     """
     squares: dict[tuple[int, int], list[float]] = defaultdict(list)
     for tensor in layout:

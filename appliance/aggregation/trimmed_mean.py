@@ -1,9 +1,9 @@
 """Coordinate-wise median and trimmed mean (Yin et al. 2018, "Byzantine-Robust Distributed Learning: Towards Optimal
 Statistical Rates", definitions 1 and 2).
 
-Both look at one number of the model at a time, and leave out the outer values that the updates give for it. With f
-hostile updates of n > 2f the rest lies within the range of the honest values, whatever the hostile ones hold. Sample
-counts have no effect: a count is only a claim, and would buy weight.
+Both discard the extreme values of each coordinate. With f Byzantine updates among n > 2f, the remaining values lie
+within the range of the honest ones. Sample counts are ignored: they are self-reported, so an attacker could inflate
+them to gain weight.
 """
 
 from collections.abc import Sequence
@@ -16,23 +16,23 @@ from appliance.aggregation.strategy import HeldUpdates
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 
 _AT_ONCE = 1 << 18
-"""Numbers of all updates together that are sorted at once: 1 MiB, and half of it at most as float64."""
+"""Values sorted at a time, across all updates: 1 MiB, of which at most half is converted to float64."""
 
 
 class TrimmedMean:
-    """The mean of what is left when the f least and the f largest values of each number are left out."""
+    """The mean of each coordinate after dropping its f smallest and f largest values."""
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
-        """``attackers``: f; more than 2f updates are needed."""
+        """``attackers`` is f. More than 2f updates are required."""
         self._updates = HeldUpdates(layout, 2 * attackers + 1)
         self._attackers = attackers
 
     def add(self, update: Weights, samples: int) -> None:
-        """As ``Strategy.add``."""
+        """See ``Strategy.add``."""
         self._updates.add(update, samples)
 
     def result(self) -> Arrays:
-        """As ``Strategy.result``."""
+        """See ``Strategy.result``."""
         held = [update.weights for update in self._updates.in_order()]
         trim = self._trim(len(held))
         return {
@@ -40,24 +40,24 @@ class TrimmedMean:
             for tensor in self._updates.layout
         }
 
-    def _trim(self, updates: int) -> int:  # noqa: ARG002 - the median's depends on it
+    def _trim(self, updates: int) -> int:  # noqa: ARG002 - used by Median
         return self._attackers
 
 
 class Median(TrimmedMean):
-    """The middle value of each number; of an even number of updates, the mean of the two in the middle."""
+    """The median of each coordinate; for an even number of updates, the mean of the two middle values."""
 
     def _trim(self, updates: int) -> int:
         return (updates - 1) // 2
 
 
 def _trimmed(tensor: TensorLayout, updates: Sequence[Numbers], trim: int) -> Array:
-    """Return the mean of each number's values but the ``trim`` least and largest, float32 of the tensor's shape."""
+    """Return one tensor's trimmed mean as float32, dropping ``trim`` values at each end."""
     mean = np.empty(count_of(tensor), np.float32)
     for part in parts(mean.size, max(1, _AT_ONCE // len(updates))):
         values = np.stack([numbers[part] for numbers in updates])
         values.sort(axis=0)
         kept = values[trim : len(updates) - trim]
-        # In float64: two of the largest float32 have no sum in float32.
+        # Sum in float64, because float32 could overflow.
         mean[part] = kept.sum(axis=0, dtype=np.float64) / len(kept)
     return mean.reshape(tensor.shape)

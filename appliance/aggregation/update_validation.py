@@ -1,4 +1,4 @@
-"""The checks that an update must pass before it counts; one that fails is refused with the reason."""
+"""Validation of updates before aggregation. A failed check raises RemoteError with the reason for the rejection."""
 
 import numpy as np
 
@@ -8,10 +8,10 @@ from appliance.common.model_metadata import MOST_SAMPLES, ModelLayout
 
 
 def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
-    """Return an update's tensors: read-only float32 views into ``weights``, all finite.
+    """Return an update's tensors as finite, read-only float32 views into ``weights``.
 
     Raises:
-        RemoteError: with a plain reason, if the bytes are not a model of this layout or hold NaN or infinity.
+        RemoteError: the bytes do not match the layout, or contain NaN or infinity.
     """
     arrays = parse(weights, layout)
     for name, array in arrays.items():
@@ -21,11 +21,11 @@ def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
 
 
 def check_samples(samples: int, most: int = MOST_SAMPLES) -> None:
-    """Raise RemoteError unless an update stands for at least one training sample, and for ``most`` at most."""
+    """Raise RemoteError unless an update's sample count is between 1 and ``max_samples``."""
     if not 1 <= samples <= most:
-        raise RemoteError(f"an update must stand for 1 to {most} samples, not {samples}")
+        raise RemoteError(f"an update must have 1 to {most} samples, not {samples}")
 
 
 def is_finite(array: Array) -> bool:
-    """Tell whether no value is NaN or infinite. Minimum and maximum carry both, and need no array of flags."""
+    """Return whether all values are finite. min and max propagate NaN and infinity without a temporary array."""
     return array.size == 0 or bool(np.isfinite(array.min()) and np.isfinite(array.max()))

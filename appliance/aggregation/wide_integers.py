@@ -1,6 +1,6 @@
-"""Whole numbers that are added digit by digit: digits of 16 bits, each in a number of 32 that has room for the sum.
+"""Wide integers split into 16-bit digits, each stored in a uint32 that leaves headroom for carries.
 
-So the masked vectors of many sites can be added, whatever is in them.
+This lets secure aggregation, which adds vectors modulo 2^32, sum integers of any width across many sites.
 """
 
 import numpy as np
@@ -11,19 +11,19 @@ BITS = 16
 
 
 def split(content: bytes) -> Digits:
-    """Return the digits of little-endian numbers, which together have an even number of bytes."""
+    """Split little-endian integers into digits. ``content`` must have an even length."""
     return np.frombuffer(content, "<u2").astype(np.uint32)
 
 
 def totals(sums: Digits, size: int) -> NDArray[np.int64]:
-    """Return the sums of numbers of ``size`` bytes each, which were not negative. Each must be below 2**63."""
+    """Recombine digit sums of unsigned integers of ``size`` bytes. Each total must be below 2**63."""
     columns = sums.reshape(-1, size // 2).astype(np.int64)
     found: NDArray[np.int64] = (columns << (BITS * np.arange(size // 2))).sum(1)
     return found
 
 
 def signed_totals(sums: Digits, size: int) -> list[int]:
-    """Return the sums of numbers of ``size`` bytes each, in two's complement. The sums must fit in ``size`` bytes."""
+    """Recombine digit sums of two's complement integers of ``size`` bytes. Each total must fit in ``size`` bytes."""
     rows = sums.reshape(-1, size // 2).tolist()
     return [_signed(sum(digit << BITS * place for place, digit in enumerate(row)), 8 * size) for row in rows]
 

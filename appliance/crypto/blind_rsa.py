@@ -1,8 +1,8 @@
 """RSA blind signatures: RSABSSA-SHA384-PSS-Randomized of RFC 9474, section 5.
 
-Signatures are ordinary RSASSA-PSS ones, and the library verifies them. But the library has no RSA without padding,
-which blinding needs, so this module calculates with Python's numbers. The time that ``pow`` takes depends on them. So
-the signer first blinds its number with a random factor, and its time tells nothing about the key.
+The results are ordinary RSASSA-PSS signatures, which the ``cryptography`` library verifies. The library does not offer
+the raw RSA operation that blinding needs, so this module uses Python integers. ``pow`` is not constant-time, so the
+signer blinds its input with a random factor of its own to keep the timing from leaking the key.
 """
 
 import math
@@ -16,13 +16,13 @@ from appliance.common.errors import RemoteError
 from appliance.common.random import RandomBytes
 
 SALT_BYTES = 48
-"""Length of PSS's salt: that of the hash (RFC 9474, section 5)."""
+"""PSS salt length, equal to the hash length (RFC 9474, section 5)."""
 
 PREFIX_BYTES = 32
 """Length of the random prefix that makes a message unguessable (``Prepare``, section 4.1)."""
 
 FACTOR_MARGIN_BYTES = 16
-"""A factor is drawn this much longer than the modulus, and reduced: so it is uniform to within 2**-128."""
+"""Extra random bytes beyond the modulus length, so that a reduced blinding factor is uniform to within 2**-128."""
 
 _HASH = SHA384()
 _HASH_BYTES = 48
@@ -30,64 +30,64 @@ _PSS = PSS(mgf=MGF1(_HASH), salt_length=SALT_BYTES)
 
 
 def blind(message: bytes, salt: bytes, factor: bytes, key: RSAPublicKey) -> bytes:
-    """Return a prepared message, blinded for the signer (section 4.2).
+    """Blind a prepared message for the signer (``Blind``, section 4.2).
 
     Args:
         message: begins with ``PREFIX_BYTES`` random bytes.
         salt: ``SALT_BYTES`` random bytes.
-        factor: random bytes, ``FACTOR_MARGIN_BYTES`` longer than the modulus.
+        factor: random bytes for the blinding factor, ``FACTOR_MARGIN_BYTES`` longer than the modulus.
 
     Raises:
-        RemoteError: the key's modulus shares a factor with one of these numbers, so it is not an RSA key.
+        RemoteError: the modulus is not coprime with the encoded message, so the key is not a valid RSA key.
     """
     public = key.public_numbers()
     encoded = int.from_bytes(encode(message, salt, key.key_size - 1), "big")
     if math.gcd(encoded, public.n) != 1:
-        raise RemoteError("token: the leader's token key is not an RSA key")
+        raise RemoteError("token: the aggregator's token key is not an RSA key")
     blinded = encoded * pow(_number(factor, public.n), public.e, public.n) % public.n
     return blinded.to_bytes(_size(key), "big")
 
 
 def finalize(message: bytes, signature: bytes, factor: bytes, key: RSAPublicKey) -> bytes:
-    """Return the signature of a prepared message, from the signer's over the blinded one (section 4.4).
+    """Unblind and verify a blind signature (``Finalize``, section 4.4).
 
     Raises:
-        RemoteError: it is not the signer's over what was blinded with this factor.
+        RemoteError: it is not a valid signature of the message that was blinded with this factor.
     """
     n = key.public_numbers().n
     try:
         inverse = pow(_number(factor, n), -1, n)
     except ValueError:
-        raise RemoteError("token: the leader's token key is not an RSA key") from None
+        raise RemoteError("token: the aggregator's token key is not an RSA key") from None
     whole = (int.from_bytes(signature, "big") * inverse % n).to_bytes(_size(key), "big")
     verify(message, whole, key)
     return whole
 
 
 def sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes:
-    """Return the blind signature over what a member sent (section 4.3).
+    """Sign a blinded message (``BlindSign``, section 4.3).
 
     Raises:
-        RemoteError: it is not a number that blinding can give.
+        RemoteError: the input is not a valid blinded message.
     """
     n, e = key.public_key().public_numbers().n, key.public_key().public_numbers().e
     number = int.from_bytes(blinded, "big")
     if len(blinded) != _size(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:
-        raise RemoteError("token: what is to be signed is not a blinded message")
+        raise RemoteError("token: the request is not a blinded message")
     factor = _number(random(_size(key) + FACTOR_MARGIN_BYTES), n)
     signature = _power(number * pow(factor, e, n) % n, key) * pow(factor, -1, n) % n
-    # A fault in the machine would give the key away (RFC 9474, section 4.3, step 4).
+    # A faulty signature would leak the private key (RFC 9474, section 4.3, step 4).
     if pow(signature, e, n) != number:
-        raise ArithmeticError("a blind signature does not verify: this machine calculates wrongly")
+        raise ArithmeticError("a blind signature does not verify: this machine may have a hardware fault")
     return signature.to_bytes(_size(key), "big")
 
 
 def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
-    """Raise RemoteError unless this is the key's signature of a prepared message (section 4.5)."""
+    """Verify the signature of a prepared message (section 4.5). Raises RemoteError if it is invalid."""
     try:
         key.verify(signature, message, _PSS, _HASH)
     except InvalidSignature:
-        raise RemoteError("token: its signature is not the leader's of this round") from None
+        raise RemoteError("token: its signature is not valid for this round") from None
 
 
 def encode(message: bytes, salt: bytes, bits: int) -> bytes:
@@ -113,7 +113,7 @@ def _sha384(content: bytes) -> bytes:
 
 
 def _number(factor: bytes, n: int) -> int:
-    """Return a number of 1 to n - 1."""
+    """Map random bytes to an integer from 1 to n - 1."""
     return int.from_bytes(factor, "big") % (n - 1) + 1
 
 
@@ -122,7 +122,7 @@ def _size(key: RSAPublicKey | RSAPrivateKey) -> int:
 
 
 def _power(number: int, key: RSAPrivateKey) -> int:
-    """Return the number to the private exponent, by the Chinese remainder theorem (RFC 8017, section 5.2.1)."""
+    """Compute RSASP1 with the Chinese remainder theorem (RFC 8017, section 5.2.1)."""
     p, q, dp, dq, inverse = _parts(key)
     low = pow(number % q, dq, q)
     return low + q * ((pow(number % p, dp, p) - low) * inverse % p)

@@ -1,5 +1,6 @@
-"""A secret in shares, of which any ``threshold`` give it back, and fewer tell nothing (Shamir 1979, "How to Share a
-Secret").
+"""Shamir secret sharing (Shamir 1979, "How to Share a Secret") over the field of integers modulo 2^521 - 1.
+
+Any ``threshold`` shares reconstruct the secret, and fewer reveal nothing about it.
 """
 
 from collections.abc import Mapping
@@ -12,13 +13,13 @@ _PRIME = 2**521 - 1
 
 
 def deal(secret: bytes, threshold: int, holders: int, random: RandomBytes) -> list[bytes]:
-    """Return a share for each holder; the first one is at x = 1."""
+    """Split a secret into one share per holder, at x = 1, 2, ..."""
     polynomial = [int.from_bytes(secret, "big"), *(_element(random) for _ in range(threshold - 1))]
     return [_value(polynomial, x).to_bytes(SHARE_BYTES, "big") for x in range(1, holders + 1)]
 
 
 def value_at(x: int, shares: Mapping[int, bytes]) -> int:
-    """Return the value at ``x`` of the polynomial through these shares, given by their x. At 0, it is the secret."""
+    """Evaluate the Lagrange polynomial through ``shares``, which are keyed by x. Its value at 0 is the secret."""
     total = 0
     for own, share in shares.items():
         above, below = 1, 1
@@ -30,7 +31,7 @@ def value_at(x: int, shares: Mapping[int, bytes]) -> int:
 
 
 def combine(shares: Mapping[int, bytes]) -> bytes | None:
-    """Return the secret from as many shares as the threshold; None if one of them must be false."""
+    """Reconstruct the secret from at least ``threshold`` shares. Return None if the result is too large to be one."""
     secret = value_at(0, shares)
     return secret.to_bytes(SECRET_BYTES, "big") if secret >> (8 * SECRET_BYTES) == 0 else None
 

@@ -1,4 +1,8 @@
-"""How the updates of a round come together: ``sealed``, as in the paper, or as a locked ``sum``.
+"""The two protocols by which a round's updates reach the aggregator, selected by ``privacy.exchange``.
 
-On the leader, each is a ``Gathering``, and at a site a ``Giving`` (``appliance.rounds``). ``envelopes`` serve both.
+With ``sealed``, each update is encrypted to the aggregator and sent anonymously. With ``secagg``, which is
+configured as ``sum``, the aggregator learns only the sum of the updates.
+
+Each implements ``UpdateCollector`` for the aggregator and ``UpdateSubmitter`` for participants (see
+``appliance.rounds.exchange``). ``aggregator_jobs`` and ``participant_jobs`` hold the blocking work of the two roles.
 """

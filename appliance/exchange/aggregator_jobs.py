@@ -1,6 +1,6 @@
-"""What the aggregator's thread does: opens envelopes, checks and counts updates, makes proposed models, seals answers.
+"""The aggregator's blocking work: decrypting, validating and aggregating updates, and encrypting replies.
 
-Everything here runs on that one thread, so it needs no lock; the keys and arrays of a term live and end here.
+It runs on the aggregator's worker thread, so it needs no locks. A term's keys and updates exist only here.
 """
 
 import functools
@@ -52,16 +52,16 @@ from appliance.storage.models import ModelStore
 ROUND_KEY_BYTES = 32
 
 ForAnExchange = OpenedUpdate | UnmaskShares
-"""What an envelope to the leader may hold, beside a request for a model."""
+"""The contents of an envelope that are handled by an exchange protocol, as opposed to model requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Opened:
-    """An update between its opening and its receipt.
+    """A decrypted update whose receipt has not been sent yet.
 
     Attributes:
-        kept: the stored update, and its weights, read from there; None if it is refused, or counted already.
-        counts: what it tells of its site: how good the round's base is there, or sums of columns.
+        stored: the update on disk, and its lazily read weights. None if it was rejected or has already been added.
+        statistics: the site's evaluation statistics for the base model, or its column sums.
     """
 
     update_id: bytes
@@ -72,10 +72,10 @@ class _Opened:
 
 
 class AggregatorJobs:
-    """The leader's secrets and updates. ``begin`` starts a term, ``end`` drops all that belongs to it.
+    """Holds the aggregator's keys and updates, from ``begin_term`` to ``end_term``.
 
-    An update's content is in memory only while it is checked. Then it is kept in ``folder``, sealed as it came, and
-    opened again part by part when the round's updates become a model: so each update takes one chunk of memory.
+    An update is fully in memory only during validation. It is then stored in ``directory``, still encrypted, and
+    decrypted chunk by chunk during aggregation, so each update occupies one chunk of memory.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class AggregatorJobs:
         folder: Path,
         suite: Suite = "rsa",
     ) -> None:
-        """``folder``: for the updates of a round; made if it is not there."""
+        """``directory`` holds the updates of the current round, and is created if necessary."""
         self._models = models
         self._keys = keys
         self._random = random
@@ -113,14 +113,14 @@ class AggregatorJobs:
         self._told: list[Counts | ColumnSums] = []
 
     def begin(self, term: Term) -> tuple[bytes, bytes]:
-        """Take a fresh key pair for a term; return its id and its public half."""
+        """Acquire a fresh key pair for a term. Return its id and the encoded public key."""
         self._term = term
         self._private_key = self._keys.take()
         recipient = self._private_key.recipient
         return recipient.id, recipient.encoding
 
     def end(self) -> None:
-        """Drop the term's keys and updates."""
+        """Discard the term's keys and updates."""
         self._private_key = None
         for opened in self._opened.values():
             _close(opened)
@@ -134,13 +134,13 @@ class AggregatorJobs:
     def start_round(
         self, round_: Round, base: Digest, study: Study, first: FirstModel, *, kind: RoundKind = "train"
     ) -> bytes:
-        """Begin a round with no update, and with fresh keys for its model and its tokens; return the tokens' key.
+        """Start a round with a fresh round key and token key, and return the public token key.
 
-        The round's updates are trained on ``base``, and have counts as ``first`` says. Where nothing is trained they
-        have no weights: only counts, or sums of columns.
+        Updates must be trained from ``base``, with the statistics that ``initial_model`` specifies. In evaluation and
+        statistics rounds, updates carry no weights, only evaluation statistics or column sums.
 
         Raises:
-            ApplianceError: the base model is not here, or damaged; then nothing is aggregated.
+            ApplianceError: the base model is missing or corrupt. The round then cannot be aggregated.
         """
         self._round = round_
         self._round_key = self._random(ROUND_KEY_BYTES)
@@ -159,29 +159,30 @@ class AggregatorJobs:
         return public_der(token_key)
 
     def sign_token(self, member: NodeName, blinded: bytes) -> TokenReply:
-        """Sign a member's token of the round.
+        """Blindly sign a member's token for the current round.
 
         Raises:
-            RemoteError: the member has had another one, or this is not a valid token.
+            RemoteError: the member already has a different token, or the blinded message is invalid.
         """
         if self._mint is None:
             raise RemoteError("token: no round is open")
         return TokenReply(self._term, self._round, self._mint.sign(member, blinded))
 
     def open(self, envelope: Content) -> ForAnExchange | ModelRequest:
-        """Open an envelope that was sealed to the term's key.
+        """Decrypt and decode an envelope that is sealed to the term's key.
 
         Raises:
-            RemoteError: it can't be opened, or its content is not for a leader. StateError: there is no place for it.
+            RemoteError: decryption fails, or the content is not a message to the aggregator.
+            StateError: the update cannot be stored.
         """
         if self._private_key is None:
-            raise RemoteError("it is sealed to a key that is dropped")
+            raise RemoteError("it is sealed to a key that has been discarded")
         header = parse_header(envelope)
         content_key = content_key_of(header, self._private_key)
         payload = open_content(envelope, content_key, header)
         message = decode_to_leader(unpad(payload))
         if isinstance(message, ModelRequest) and len(payload) != padded_length(0):
-            raise RemoteError("a request for a model has another length")  # relays must know it from an update
+            raise RemoteError("the model request has the wrong length")  # relays tell it from an update by its length
         if isinstance(message, UnmaskShares):
             return message
         reply_to = load_recipient(message.reply_key, self._suite, message.reply_secret)
@@ -200,7 +201,7 @@ class AggregatorJobs:
             counts = self._no_counts.parsed(update.counts)
             check_samples(update.samples, self._most_samples)
             if update.encoding != self._encoding:
-                raise RemoteError(f"it is encoded as {update.encoding}, and this round takes {self._encoding}")
+                raise RemoteError(f"it is encoded as {update.encoding}, but this round uses {self._encoding}")
             encoded = check(update.weights, self._layout, self._encoding)
             sealed = keep()
             kept = sealed, sealed.weights(encoded, payload, self._base_weights)
@@ -222,17 +223,17 @@ class AggregatorJobs:
         return self._mint.check(Token(update.nonce, update.token))
 
     def count(self, handle: int) -> None:
-        """Add an opened update to those of the round; if that fails, nothing of the round is ever published.
+        """Add a decrypted update to the round. After a failure here, the round can no longer be aggregated.
 
         Raises:
-            ApplianceError: the update is not here: it was opened in a term that has ended. Or the round is spoilt.
+            ApplianceError: the update was decrypted in a term that has ended, or the round has already failed.
         """
         strategy, self._strategy = self._strategy, None
         opened = self._opened.get(handle)
         if opened is None or opened.kept is None:
-            raise ApplianceError("an accepted update is not here any more")
+            raise ApplianceError("an accepted update is no longer available")
         if strategy is None:
-            raise ApplianceError("the round could not begin, or an update before this one could not be counted")
+            raise ApplianceError("the round could not start, or an earlier update could not be added")
         sealed, weights = opened.kept
         self._opened[handle] = replace(opened, kept=None)
         self._counted.append(sealed)
@@ -241,7 +242,7 @@ class AggregatorJobs:
         self._strategy = strategy
 
     def answer(self, handle: int, *, accepted: bool, reason: str) -> EnvelopeMessage | None:
-        """Seal the receipt of an opened update, and forget the update."""
+        """Return the encrypted receipt for a decrypted update, and release its handle."""
         opened = self._opened.pop(handle, None)
         if opened is None:
             return None
@@ -250,15 +251,15 @@ class AggregatorJobs:
         return _reply(receipt, opened.reply_to, self._term, self._round)
 
     def serve(self, request: ModelRequest) -> EnvelopeMessage | None:
-        """Seal a model's bytes for the participant who asked; None if they are not here."""
+        """Encrypt the requested model to the participant's reply key. Return None if it is not stored here."""
         reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
         return self._seal_model(request.digest, reply_to, self._term, self._round)
 
     def supply(self, wanted: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
-        """Seal a model's bytes for a leader that lacks them; None if they are not here. On any thread.
+        """Encrypt a model for a leader that lacks it. Return None if it is not stored here. May run on any thread.
 
         Raises:
-            RemoteError: its key is not of the cluster's suite.
+            RemoteError: the request's key does not use the cluster's suite.
         """
         return self._seal_model(wanted.digest, load_recipient(wanted.public_key, self._suite), term, 0)
 
@@ -269,14 +270,15 @@ class AggregatorJobs:
         return _reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
 
     def aggregate(self) -> AggregationResult:
-        """Make a model of the round's updates, once, and store it here; calculate the base's metrics from their counts.
+        """Aggregate the round's updates, store the result, and compute the base model's metrics. Call once per round.
 
         Raises:
-            ApplianceError: an update that was accepted could not be counted; StateError: the disk.
+            ApplianceError: the round could not start, or an accepted update could not be added.
+            StateError: a disk error.
         """
         strategy, self._strategy = self._strategy, None
         if strategy is None:
-            raise ApplianceError("the round could not begin, or an accepted update could not be counted")
+            raise ApplianceError("the round could not start, or an accepted update could not be added")
         try:
             if isinstance(self._no_counts, ColumnSums):
                 sums = sum((told for told in self._told if isinstance(told, ColumnSums)), start=self._no_counts)
@@ -289,18 +291,18 @@ class AggregatorJobs:
             self._drop_updates()
 
     def seal_proposed(self, digest: Digest) -> bytes:
-        """Seal a proposed model's bytes under the round key, for all who have a receipt."""
+        """Encrypt a proposed model under the round key, which participants get with their receipts."""
         return seal_under_key(self._read(digest), self._round_key, term=self._term, round=self._round)
 
     def bring_back(self, digest: Digest) -> AggregationResult:
-        """Make sure that a former model is whole and durable here."""
+        """Verify that an earlier model is intact, and store it durably for a rollback."""
         return AggregationResult(self._models.put(self._read(digest)))
 
     def _layout_of(self, base: Digest) -> ModelLayout:
         try:
             return network_in(self._models.view(base))
         except ApplianceError:
-            self._read(base)  # raises: it is missing, or damaged, and so removed
+            self._read(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
             raise
 
     def _read(self, digest: Digest) -> bytes:

@@ -1,4 +1,4 @@
-"""Which exchange a study means."""
+"""Creates the collector and submitters for the configured exchange protocol."""
 
 from appliance.common.settings import ExchangeName
 from appliance.exchange.sealed.aggregator import SealedCollector
@@ -11,10 +11,10 @@ from appliance.rounds.timing import TransferTimeEstimate
 
 
 def gathering_for(agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
-    """Return what gathers the updates of a round on the leader."""
+    """Create the aggregator's collector for one round."""
     return SecAggCollector(agenda, chair) if agenda.is_summed else SealedCollector(agenda, chair)
 
 
 def givings(transfer: TransferTimeEstimate) -> dict[ExchangeName, UpdateSubmitter]:
-    """Return how a site gives its updates, by exchange."""
+    """Create a participant's submitters, keyed by exchange name."""
     return {"sealed": SealedSubmitter(transfer), "sum": SecAggSubmitter()}

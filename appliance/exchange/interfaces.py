@@ -1,4 +1,4 @@
-"""What the threads' work needs from outside; a test hands over something else."""
+"""Interfaces that the worker threads depend on, so that tests can substitute fakes."""
 
 from types import TracebackType
 from typing import Protocol, Self
@@ -11,7 +11,7 @@ from appliance.site.work import Assignment, IdlePolicy, WorkResult
 
 
 class KeyPool(Protocol):
-    """Fresh RSA keys, each given once. ``appliance.crypto.envelope.key_pool`` explains each part."""
+    """A source of fresh RSA keys, each returned once. Documented in ``appliance.crypto.envelope.key_pool``."""
 
     def __enter__(self) -> Self: ...
     def __exit__(
@@ -27,7 +27,7 @@ class KeyPool(Protocol):
 
 
 class SiteTrainer(Protocol):
-    """This site's trainer, as the node sees it. ``appliance.site.work_queue`` explains each part."""
+    """The node's interface to the site's trainer. Documented in ``appliance.site.work_queue``."""
 
     spare: IdlePolicy
 

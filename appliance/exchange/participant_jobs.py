@@ -1,4 +1,4 @@
-"""What the participant's thread does: has the trainer train, keeps the finished update, seals and opens messages."""
+"""The participant's blocking work: running the trainer, storing its update, and encrypting and decrypting messages."""
 
 import contextlib
 import logging
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ReplyKey:
-    """The private half of a reply key, and the leader key that its message was sealed to (empty if to none)."""
+    """A private reply key, and the id of the aggregator key that its request was sealed to (empty if unsealed)."""
 
     private_key: PrivateKey
     leader_key_id: bytes
@@ -56,19 +56,19 @@ class ReplyKey:
 
 @dataclass(frozen=True, slots=True)
 class OpenedReceipt:
-    """A receipt, and the leader key that its update was sealed to."""
+    """A decrypted receipt, and the id of the aggregator key that its update was sealed to."""
 
     receipt: Receipt
     leader_key_id: bytes
 
     @property
     def event(self) -> SubmitterEvent:
-        """The receipt as an event."""
+        """The receipt as an event for the submitter."""
         return ReceiptReceived(self.receipt.update_id, self.leader_key_id, self.receipt.accepted, self.receipt.reason)
 
 
 class ReplyKeys:
-    """The reply keys whose answers are still awaited, each good for one answer. Safe to use from several threads."""
+    """Single-use reply keys of outstanding requests. Thread-safe."""
 
     def __init__(self) -> None:
         self._keys: OrderedDict[bytes, ReplyKey] = OrderedDict()
@@ -78,7 +78,7 @@ class ReplyKeys:
         return key_id in self._keys
 
     def hold(self, private_key: PrivateKey, leader_key_id: bytes) -> RecipientKey:
-        """Hold a fresh key until its answer comes; return its public half. The oldest of too many is dropped."""
+        """Store a key until its reply arrives, and return its public key. Evicts the oldest key when full."""
         with self._lock:
             self._keys[private_key.recipient.id] = ReplyKey(private_key, leader_key_id)
             if len(self._keys) > REPLY_KEYS_HELD:
@@ -86,18 +86,18 @@ class ReplyKeys:
         return private_key.recipient
 
     def use(self, key_id: bytes) -> ReplyKey | None:
-        """Take a key out: its one answer is here."""
+        """Remove and return a key, or return None if it is unknown."""
         with self._lock:
             return self._keys.pop(key_id, None)
 
 
 class ParticipantJobs:
-    """Has the trainer train, and seals. ``train`` runs for long; ``stop`` and ``pause`` end it early.
+    """Runs the trainer and encrypts its updates. ``train`` blocks; ``stop`` and ``pause`` interrupt it.
 
     Attributes:
-        judgements: how good the studies' models are here.
-        assignment: the training that the trainer was last asked for.
-        latest: the newest finished training of this process, and its samples; once ``show`` was called.
+        evaluations: the metrics of the studies' models on this site's validation set.
+        assignment: the most recent assignment, other than creating an initial model.
+        latest: this process's last finished training and its sample count, as of ``publish_latest``.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class ParticipantJobs:
     # --- on the event loop -------------------------------------------------------------------------------------------
 
     def assign(self, order: WorkOrder) -> Assignment:
-        """Return what the trainer is to do next. Making a first model is not a training, and can't be paused."""
+        """Create the trainer's next assignment. ``stop`` and ``pause`` do not affect creating an initial model."""
         assignment = Assignment(order)
         self._assigned = [*(each for each in self._assigned if not each.is_over), assignment]
         if order.kind != "first":
@@ -141,43 +141,43 @@ class ParticipantJobs:
         return assignment
 
     def stop(self) -> None:
-        """End the training under way: its round is over."""
+        """Abort the current training, because its round is over."""
         if self.assignment is not None:
             self.assignment.end("stop")
 
     def pause(self) -> None:
-        """End the training under way after a checkpoint, from which it can go on."""
+        """Interrupt the current training at a checkpoint, from which it can resume."""
         if self.assignment is not None:
             self.assignment.end("pause")
 
     def give_up(self) -> None:
-        """End all that the trainer was asked for: nobody can do it now. A training can go on later."""
+        """Interrupt all outstanding assignments, because they cannot be run. Training can resume later."""
         for assignment in self._assigned:
             assignment.end("pause")
 
     @property
     def progress(self) -> float:
-        """Share of the training under way that is done, 0 to 1."""
+        """The completed fraction of the current training, from 0 to 1."""
         return 0.0 if self.assignment is None else self.assignment.share
 
     def show(self) -> None:
-        """Let ``latest`` name the finished update. Sooner, ``status`` would show its training as still under way."""
+        """Set ``latest`` to the finished training. Any earlier, ``status`` would list it as both done and running."""
         self.latest = self._finished
 
     # --- on the participant's thread ---------------------------------------------------------------------------------
 
     def train(self, assignment: Assignment) -> FinishedUpdate | None:
-        """Have the trainer train, and make the update durable; None if it was stopped or paused.
+        """Run the trainer and store its update durably. Return None if it was stopped or paused.
 
         Raises:
-            ApplianceError: training failed, or the update can't be kept.
+            ApplianceError: training failed, or the update cannot be stored.
         """
         order = assignment.order
         assert order.base is not None  # noqa: S101 - a round has a base
         try:
             done = self._trainer.do(assignment)
         except OperatorError:
-            self._models.get(order.base)  # the trainer may have found it damaged: it is removed, and fetched again
+            self._models.get(order.base)  # deletes the base model if it is corrupt, so that it is fetched again
             raise
         if done is None:
             return None
@@ -198,30 +198,30 @@ class ParticipantJobs:
         if metrics is not None:
             self.judgements.add(order.study.name, order.base, metrics)
         if order.kind == "judge":
-            with contextlib.suppress(StateError):  # no reason to judge again; what must be kept reports it
+            with contextlib.suppress(StateError):  # not worth evaluating again; essential writes report disk errors
                 self.judgements.keep()
 
     def make_first_model(self, assignment: Assignment) -> FirstModel:
-        """Have the trainer make a study's first model, and make it durable here.
+        """Have the trainer create a study's initial model, and store it durably.
 
         Raises:
-            ApplianceError: it can't be made here now.
+            ApplianceError: this site cannot create it at the moment.
         """
         done = self._trainer.do(assignment)
         if done is None:
-            raise OperatorError("this site's trainer does not run; start it, and try again")
+            raise OperatorError("this site's trainer is not running; start it, and try again")
         weights = self._updates.weights
-        content = weights.need(done.digest, "the first model")
+        content = weights.need(done.digest, "the initial model")
         digest = self._models.put(content)
         weights.doom({digest})
         weights.sweep()
         return FirstModel(digest, done.task, done.classes, columns_to_tell(content), len(content), done.metrics)
 
     def forget(self, update_id: bytes, key_id: bytes) -> None:
-        """Remove the kept update if it still has this id: the next one may have been finished meanwhile.
+        """Delete the pending update after its round is committed, unless a newer update has replaced it.
 
-        Its round is committed, with the updates under the leader's key ``key_id``. The residual is settled first: while
-        the update is there, all of this is done again after a crash.
+        ``key_id`` is the aggregator key under which the committed updates were sealed. The residual is committed first,
+        so that after a crash the update is still there and both steps are repeated.
         """
         self._encoder.settle(update_id, key_id)
         with self._keeping:
@@ -230,21 +230,24 @@ class ParticipantJobs:
                 self._updates.drop()
 
     def ask_token(self, term: Term, round_: Round, token_key: bytes) -> TokenRequest:
-        """Return the request for this node's token of a round. Raises RemoteError if the token key is not valid."""
+        """Build this node's blinded token request for a round. Raises RemoteError if the token key is invalid."""
         return TokenRequest(term, round_, self._wallet.ask(load_public(token_key), key_id_of(token_key)))
 
     def take_token(self, token_key: bytes, signature: bytes) -> None:
-        """Keep the token that the leader signed. Raises RemoteError if it is not valid."""
+        """Unblind and remember the signed token. Raises RemoteError if the signature is invalid."""
         self._token = token_key, self._wallet.take(load_public(token_key), key_id_of(token_key), signature)
 
     def seal_update(
         self, update_id: bytes, announcement: LeaderKeyAnnouncement, token_key: bytes, encoding: Encoding
     ) -> EnvelopeMessage | Absent | None:
-        """Seal the kept update to the leader, encoded as the round takes it, with the round's token and a fresh reply
-        key in it. None if another update is kept by now, or the token is of another round; ``Absent`` if none is kept.
+        """Encode the pending update and seal it to the aggregator, with the round's token and a fresh reply key.
+
+        Returns:
+            The envelope; ``Absent`` if there is no pending update; or None if another update has replaced it, or this
+            node has no token for the round.
 
         Raises:
-            ApplianceError: the encoding needs the base model, and it is not here.
+            ApplianceError: the encoding needs the base model, which is missing.
         """
         record, token = self._updates.get(), self._token
         if isinstance(record, Absent):
@@ -270,14 +273,15 @@ class ParticipantJobs:
         return self._seal(content, announcement, record.round)
 
     def seal_request(self, digest: Digest, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
-        """Seal a request for a model's bytes to the leader."""
+        """Seal a model request to the aggregator."""
         reply_to = self.reply_keys.hold(self._keys.take_reply_key(), announcement.key_id)
         request = ModelRequest(digest, reply_to.encoding, reply_to.secret)
         return self._seal(pad(padded_length(0), encode(request)), announcement, 0)
 
     def want_model(self, digest: Digest) -> DirectModelRequest:
-        """Return an unsealed request for a model's bytes, for when there is no leader's key. They are to be sealed to a
-        fresh key: a long one, as no secret can be sent with it.
+        """Build an unsealed model request, for use when no aggregator key is available.
+
+        The reply key is a long key, because an unsealed request cannot carry a reply secret.
         """
         return DirectModelRequest(digest, self.reply_keys.hold(self._keys.take(), b"").encoding)
 
@@ -287,14 +291,14 @@ class ParticipantJobs:
         return EnvelopeMessage(memoryview(envelope))
 
     def open_answer(self, envelope: Content, key_id: bytes) -> OpenedReceipt | Digest:
-        """Open an answer; a model in it is made durable and named by its digest.
+        """Decrypt a reply. Return the receipt, or store the model durably and return its digest.
 
         Raises:
-            RemoteError: it can't be opened, or the model is not the one that its digest names.
+            RemoteError: decryption fails, or the model does not match its digest.
         """
         reply_key = self.reply_keys.use(key_id)
         if reply_key is None:
-            raise RemoteError("it is sealed to a reply key that was used already")
+            raise RemoteError("it is sealed to a reply key that has already been used")
         message = decode_to_participant(open_envelope(envelope, reply_key.private_key))
         if isinstance(message, ModelReply):
             return self._store(message.weights, message.digest)
@@ -303,19 +307,19 @@ class ParticipantJobs:
         return OpenedReceipt(message, reply_key.leader_key_id)
 
     def store_proposed(self, body: Content, round_key: bytes, digest: Digest) -> Digest:
-        """Open a proposed model's bytes with the round key, if they are sealed, and make them durable.
+        """Store a proposed model durably, decrypting it first if a round key is given.
 
         Raises:
-            RemoteError: they can't be opened, or are not what the digest names.
+            RemoteError: decryption fails, or the model does not match the digest.
         """
         return self._store(open_under_key(body, round_key) if round_key else memoryview(body), digest)
 
     def _store(self, content: bytes | memoryview, digest: Digest) -> Digest:
         if digest_of(content) != digest:
-            raise RemoteError("the model's bytes are not what its digest names")
+            raise RemoteError("the model does not match its digest")
         return self._models.put(content)
 
 
 def finished(update: PendingUpdate) -> FinishedUpdate:
-    """Return what the participant's decisions need of a kept update."""
+    """Summarize a pending update for the participant's state machine."""
     return FinishedUpdate(update.update_id, update.study, update.round, update.base, update.epsilon)

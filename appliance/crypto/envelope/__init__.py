@@ -1,6 +1,8 @@
-"""Sealed messages: only the recipient reads them, and any change shows (docs/internals/protocol.md, section 2).
+"""Envelopes: authenticated hybrid encryption of messages (docs/internals/protocol.md, section 2).
 
-Most callers need ``seal_parts`` and ``open_envelope`` (to a recipient's key), ``seal_under_key`` and ``open_under_key``
-(a proposed model, under the round key), and ``parse_header`` to learn cheaply whom an envelope is for. ``format`` knows
-the header and no cryptography, ``stream`` only the chunks, ``keys`` the keys' ids, ``pool`` makes reply keys ahead.
+To seal is to encrypt; to open is to decrypt and authenticate. Most callers need only ``seal``: ``seal_parts`` and
+``open_envelope`` use a recipient's key pair, and ``seal_under_key`` and ``open_under_key`` use the symmetric round key.
+
+``header`` parses the header, which names the recipient's key. ``stream`` encrypts the payload in chunks, ``keys``
+defines keys and key wrapping, ``padding`` hides message lengths, and ``key_pool`` and ``keygen`` pregenerate RSA keys.
 """

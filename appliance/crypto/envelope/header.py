@@ -1,10 +1,10 @@
-"""The envelope's header: parsed and formatted, with no cryptography (docs/internals/protocol.md, section 2).
+"""Parsing and formatting of the envelope header; no cryptography (docs/internals/protocol.md, section 2).
 
 Offsets in bytes, integers big-endian::
 
     0   4  magic "p2pE"
     4   1  format version, 1
-    5   1  kind: 1 to the leader, 2 to a participant, 3 proposed model
+    5   1  kind: 1 to the aggregator, 2 to a participant, 3 proposed model
     6   2  length W of the wrapped content key: 256, 384 or 512, or 1088 more in the hybrid suite; 0 if kind is 3
     8   8  term, below 2**62
     16  8  round, below 2**62
@@ -29,14 +29,14 @@ KEM_BYTES = 1088
 """Length of an ML-KEM-768 ciphertext (FIPS 203, table 3)."""
 
 WRAPPED_LENGTHS = (256, 384, 512, 256 + KEM_BYTES, 384 + KEM_BYTES, 512 + KEM_BYTES)
-"""With RSA-2048, RSA-3072 and RSA-4096; in the hybrid suite with an ML-KEM-768 ciphertext after it."""
+"""For RSA-2048, RSA-3072 and RSA-4096. The hybrid suite appends an ML-KEM-768 ciphertext."""
 
 _FIXED = struct.Struct(f">4sBBHQQ{KEY_ID_BYTES}s{SALT_BYTES}s")
 _NUMBER_LIMIT = 2**62
 
 
 class EnvelopeKind(IntEnum):
-    """Who is meant to open an envelope."""
+    """The intended recipient of an envelope."""
 
     TO_LEADER = 1
     TO_PARTICIPANT = 2
@@ -44,12 +44,12 @@ class EnvelopeKind(IntEnum):
 
 
 class Header(Struct, frozen=True):
-    """An envelope's header; all of it is authenticated by every chunk that follows.
+    """An envelope header. It is the associated data of every chunk, so all of it is authenticated.
 
     Attributes:
-        key_id: 32 bytes; of the recipient's public key, or of the round key.
+        key_id: the 32-byte id of the recipient's public key, or of the round key.
         salt: 16 random bytes, fresh for each envelope.
-        wrapped: the content key, wrapped to the recipient; empty for a proposed model, whose round key both sides hold.
+        wrapped: the wrapped content key. Empty for a proposed model, because both sides have the round key.
     """
 
     kind: EnvelopeKind
@@ -66,10 +66,10 @@ class Header(Struct, frozen=True):
 
 
 def format_header(header: Header) -> bytes:
-    """Return a header's bytes.
+    """Serialize a header.
 
     Raises:
-        ValueError: a field has an illegal size; that is the caller's mistake.
+        ValueError: a field has an invalid length or is out of range.
     """
     problem = _problem(header)
     if problem:
@@ -88,15 +88,15 @@ def format_header(header: Header) -> bytes:
 
 
 def parse_header(envelope: Content) -> Header:
-    """Parse the header at the start of an envelope, which costs microseconds; what follows is not looked at.
+    """Parse the header at the start of an envelope. This takes microseconds and does not read the payload.
 
-    Nothing in it is authentic before the envelope is opened.
+    The header is unauthenticated until the envelope has been opened.
 
     Raises:
-        RemoteError: these bytes are not a header of this version.
+        RemoteError: the header is malformed or has another format version.
     """
     if len(envelope) < _FIXED.size:
-        raise RemoteError("envelope: cut short in its header")
+        raise RemoteError("envelope: truncated header")
     magic, version, kind, wrapped_length, term, round_, key_id, salt = _FIXED.unpack_from(envelope)
     if magic != MAGIC:
         raise RemoteError("envelope: not an envelope (wrong magic)")
@@ -108,7 +108,7 @@ def parse_header(envelope: Content) -> Header:
         raise RemoteError(f"envelope: kind {kind} is unknown") from None
     wrapped = bytes(envelope[_FIXED.size : _FIXED.size + wrapped_length])
     if len(wrapped) < wrapped_length:
-        raise RemoteError("envelope: cut short in its header")
+        raise RemoteError("envelope: truncated header")
     header = Header(kind, term, round_, key_id, salt, wrapped)
     problem = _problem(header)
     if problem:
@@ -117,7 +117,7 @@ def parse_header(envelope: Content) -> Header:
 
 
 def _problem(header: Header) -> str:
-    """Return what is wrong with a header's sizes; empty if nothing is."""
+    """Describe the first invalid field, or return an empty string if the header is valid."""
     legal = (0,) if header.kind is EnvelopeKind.PROPOSED else WRAPPED_LENGTHS
     if len(header.wrapped) not in legal:
         return f"a wrapped key of {len(header.wrapped)} bytes is not allowed for this kind"

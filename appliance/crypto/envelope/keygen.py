@@ -1,11 +1,11 @@
-"""The pool's child process: for each byte on standard input, one RSA key on standard output (see ``pool``).
+"""The child process of ``key_pool``: writes one RSA key to stdout for each byte on stdin.
 
-The byte is the kind of key, ``LONG`` or ``SHORT``. The node takes a key in the middle of its work, such as the end of a
-round. So the child makes an ordered key only when nothing was ordered for a moment. A capital letter orders its key,
-and all keys before it, at once.
+The byte is the kind of key, ``LONG`` or ``SHORT``. The node requests keys when it is busy, such as at the end of a
+round, so the child waits until no request has arrived for ``IDLE_DELAY_S``. An uppercase byte marks an urgent request:
+that key and all earlier ones are generated immediately.
 
-A key is its kind, its length (4 bytes, big-endian) and its DER, PKCS #8, on a pipe that only parent and child hold. The
-child ends when its input ends, so it never outlives its parent by more than one key.
+Each key is written as its kind, its length (4 bytes, big-endian) and its PKCS #8 DER, to a pipe that only parent and
+child hold. The child exits at end of input, so it outlives its parent by at most one key generation.
 """
 
 import os
@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 NICENESS = 5
-"""The same as for training: heartbeats go first, and a round that waits for a key gets it (see ``pool``)."""
+"""The same as for training: heartbeats take priority, but a round still gets its key in time (see ``key_pool``)."""
 LONG, SHORT = b"l", b"s"
 SHORT_BITS = 2048
 REST_S = 1.0
@@ -26,10 +26,10 @@ _AT_ONCE = 4096
 
 
 def main() -> None:
-    """Make keys; long ones of the size (bits) given as the only argument."""
+    """Serve key requests. The only command-line argument is the size of long keys in bits."""
     bits = {LONG: int(sys.argv[1]), SHORT: SHORT_BITS}
     os.nice(NICENESS)
-    # A Ctrl-C at a terminal reaches the whole group; only the parent decides when this process ends.
+    # Ctrl-C signals the whole process group, but only the parent should end this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     ordered: deque[bytes] = deque()
     rest_s = 0.0

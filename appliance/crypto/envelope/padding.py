@@ -1,4 +1,4 @@
-"""Content for the leader, padded: all updates of a round have one length, whatever is in them. Pure.
+"""Padding of messages to the aggregator, so that all updates of a round have the same length.
 
 0  8  length of the message, big-endian
 8  n  the message
@@ -10,19 +10,19 @@ from appliance.common.errors import RemoteError
 
 LENGTH_BYTES = 8
 BLOCK = 4096
-"""Padded content is a multiple of this. All of an update but its weights takes less than one block (3 KiB)."""
+"""Padded lengths are multiples of this. The fields of an update other than its weights (3 KiB) fit in one block."""
 
 
 def padded_length(weights: int) -> int:
-    """Return the length of an update's padded content, the same for all whose weights have this many bytes."""
+    """Return the padded length of an update whose weights take ``weights_bytes`` bytes."""
     return -(-weights // BLOCK) * BLOCK + BLOCK
 
 
 def pad(length: int, *message: Content) -> list[Content]:
-    """Return a message, which may come in parts, padded to ``length`` bytes: a list of parts, none of them copied.
+    """Pad a message, given in one or more parts, to ``length`` bytes. Return a list of parts without copying them.
 
     Raises:
-        ValueError: it is longer than that; the caller's mistake.
+        ValueError: the message does not fit.
     """
     size = sum(map(len, message))
     if size + LENGTH_BYTES > length:
@@ -31,15 +31,15 @@ def pad(length: int, *message: Content) -> list[Content]:
 
 
 def unpad(content: Content) -> memoryview:
-    """Return the message in padded content, without a copy.
+    """Return the message inside padded content, without copying it.
 
     Raises:
-        RemoteError: it is cut short, or what follows the message is not only zeros: one content has one encoding.
+        RemoteError: the content is truncated, or the padding is not all zeros, as the canonical encoding requires.
     """
     view = memoryview(content)
     end = LENGTH_BYTES + int.from_bytes(view[:LENGTH_BYTES], "big")
     if len(view) < LENGTH_BYTES or end > len(view):
-        raise RemoteError("envelope: its content is cut short")
+        raise RemoteError("envelope: its content is truncated")
     if bytes(view[end:]).strip(b"\0"):
-        raise RemoteError("envelope: its padding is not empty")
+        raise RemoteError("envelope: its padding is not all zeros")
     return view[LENGTH_BYTES:end]

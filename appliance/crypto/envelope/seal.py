@@ -1,9 +1,8 @@
-"""Seal and open envelopes: a fresh content key, AES-256-GCM in chunks around the payload.
+"""Sealing and opening of envelopes: a fresh content key, and chunked AES-256-GCM for the payload.
 
-The content key (for a proposed model: the round key) never seals anything itself. From this key, the envelope's salt
-and a label, HKDF derives the key and the nonce prefix of this one stream. So two envelopes never share a nonce, even if
-they share a round key. The whole header is authenticated with every chunk: an envelope for one term, round or key can't
-be passed off as one for another.
+The content key (for a proposed model, the round key) is never used directly. HKDF derives each envelope's stream key
+and nonce prefix from it, the envelope's salt and a label. Envelopes thus never reuse a nonce, even under the same round
+key. Every chunk authenticates the whole header, so an envelope cannot be replayed for another term, round or key.
 """
 
 import os
@@ -23,9 +22,9 @@ def seal_parts(
     *,
     kind: EnvelopeKind,
     term: Term,
-    round: Round,  # noqa: A002 - the word of the protocol
+    round: Round,  # noqa: A002 - the protocol's field name
 ) -> bytes:
-    """Return an envelope around the joined parts that only the holder of the recipient's private key can open.
+    """Encrypt the concatenated parts to a recipient's public key, and return the envelope.
 
     Args:
         kind: TO_LEADER or TO_PARTICIPANT.
@@ -37,24 +36,24 @@ def seal_parts(
 
 
 def open_envelope(envelope: Content, private_key: PrivateKey) -> bytes:
-    """Return the payload of an envelope that is sealed to this key.
+    """Decrypt an envelope with a private key, and return its payload.
 
     Raises:
-        RemoteError: it is for another key, or not one byte of it may be trusted.
+        RemoteError: it is sealed to another key, is malformed, or fails authentication.
     """
     header = parse_header(envelope)
     return open_content(envelope, content_key_of(header, private_key), header)
 
 
 def content_key_of(header: Header, private_key: PrivateKey) -> bytes:
-    """Return the content key that a header carries. Raises RemoteError if it is not for this key."""
+    """Unwrap the content key in a header. Raises RemoteError if it is sealed to another key."""
     if header.kind is EnvelopeKind.PROPOSED or header.key_id != private_key.recipient.id:
         raise RemoteError("envelope: is sealed to another key")
     return unwrap(header.wrapped, private_key)
 
 
 def seal_under_key(payload: Content, key: bytes, *, term: Term, round: Round) -> bytes:  # noqa: A002
-    """Return a proposed model's envelope: everyone with the round key (32 bytes) can open it."""
+    """Encrypt a proposed model under the symmetric round key (32 bytes), and return the envelope."""
     if len(key) != ROUND_KEY_BYTES:
         raise ValueError(f"a round key has {ROUND_KEY_BYTES} bytes")
     salt = os.urandom(SALT_BYTES)
@@ -65,10 +64,10 @@ def seal_under_key(payload: Content, key: bytes, *, term: Term, round: Round) ->
 
 
 def open_under_key(envelope: Content, key: bytes) -> bytes:
-    """Return the payload of a proposed model's envelope.
+    """Decrypt a proposed model with the round key.
 
     Raises:
-        RemoteError: it is sealed under another key, or not one byte of it may be trusted.
+        RemoteError: it is sealed under another key, is malformed, or fails authentication.
     """
     header = parse_header(envelope)
     if header.kind is not EnvelopeKind.PROPOSED or header.key_id != round_key_id(key):
@@ -77,13 +76,13 @@ def open_under_key(envelope: Content, key: bytes) -> bytes:
 
 
 def seal_content(parts: Sequence[Content], content_key: bytes, header: Header) -> bytes:
-    """Return an envelope. Nothing in it is random, so that test vectors can fix its bytes.
+    """Build an envelope from a given content key and header. Deterministic, so that test vectors can pin its bytes.
 
-    It takes no memory but the envelope's own, and goes chunk by chunk, so that other threads can run meanwhile.
+    It allocates only the envelope, and works chunk by chunk so that other threads can run in between.
 
     Args:
-        content_key: 32 bytes, wrapped in the header or known to the recipient.
-        header: its salt must be fresh.
+        content_key: 32 bytes, either wrapped in the header or known to the recipient.
+        header: must have a fresh salt.
     """
     length = sum(map(len, parts))
     cipher = ChunkCipher(content_key, header, length)
@@ -95,7 +94,7 @@ def seal_content(parts: Sequence[Content], content_key: bytes, header: Header) -
 
 
 def open_content(envelope: Content, content_key: bytes, header: Header) -> bytes:
-    """Return the payload of an envelope whose parsed header and content key are these. Raises RemoteError."""
+    """Decrypt an envelope's payload, given its content key and parsed header. Raises RemoteError."""
     sealed = memoryview(envelope)[header.size :]
     length = payload_length(len(sealed))
     cipher = ChunkCipher(content_key, header, length)

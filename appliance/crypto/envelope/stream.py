@@ -1,8 +1,8 @@
-"""The payload in chunks, each sealed with AES-256-GCM (the STREAM construction, as in the age file format).
+"""Chunked AES-256-GCM encryption of a payload (the STREAM construction, as in the age file format).
 
-A chunk's nonce is the stream's 7-byte prefix, the chunk's number (4 bytes, big-endian, from 0) and a byte that is 1 on
-the last chunk and 0 on all others. So a chunk that is cut off, moved, doubled or appended fails to open. Every chunk
-but the last is full; the last is not empty, except when it is the only one. Each envelope has one encoding only.
+A chunk's nonce is the stream's 7-byte prefix, the chunk index (4 bytes, big-endian, from 0) and a flag byte that is 1
+only for the last chunk. Truncating, reordering, duplicating or appending chunks therefore fails authentication. The
+encoding is canonical: every chunk but the last is full, and the last is empty only if it is the only one.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +16,7 @@ from appliance.common.buffers import Content
 from appliance.common.errors import RemoteError
 from appliance.crypto.envelope.header import Header, format_header
 
-# Measured: from 128 KiB on, the per-chunk cost in Python is lost in the noise; and a chunk stays in a core's cache.
+# From 128 KiB upwards, Python's per-chunk overhead was too small to measure. This size still fits in a core's cache.
 CHUNK = 256 * 1024
 TAG = 16
 SEALED_CHUNK = CHUNK + TAG
@@ -27,31 +27,31 @@ _MOST_CHUNKS = 2**32
 
 
 def sealed_length(payload_length: int) -> int:
-    """Return how many bytes a payload takes when it is sealed."""
+    """Return the ciphertext length for a payload length."""
     return payload_length + TAG * max(1, -(-payload_length // CHUNK))
 
 
 def payload_length(sealed: int) -> int:
-    """Return how many bytes a sealed payload holds.
+    """Return the payload length for a ciphertext length.
 
     Raises:
-        RemoteError: no payload has this sealed length.
+        RemoteError: no payload has this ciphertext length.
     """
     chunks = max(1, -(-sealed // SEALED_CHUNK))
     length = sealed - TAG * chunks
-    # The first case is a stream with no whole tag; the second one whose last chunk is empty, or is less than a tag.
+    # Reject a stream without a complete tag, and one whose last chunk is empty or shorter than a tag.
     if length < 0 or (chunks > 1 and length <= (chunks - 1) * CHUNK) or chunks > _MOST_CHUNKS:
-        raise RemoteError("envelope: cut short, or its last chunk is empty")
+        raise RemoteError("envelope: truncated, or its last chunk is empty")
     return length
 
 
 class ChunkCipher:
-    """Seals and opens the chunks of one payload.
+    """Encrypts and decrypts the chunks of one payload.
 
     Args:
         content_key: 32 bytes.
-        header: of the envelope; authenticated with every chunk.
-        length: of the payload.
+        header: the envelope header, authenticated with every chunk.
+        length: the payload length.
     """
 
     def __init__(self, content_key: bytes, header: Header, length: int) -> None:
@@ -64,11 +64,11 @@ class ChunkCipher:
             raise ValueError("the payload is too long for one envelope")
 
     def seal(self, number: int, chunk: Content) -> bytes:
-        """Return a chunk, sealed."""
+        """Encrypt one chunk."""
         return self._cipher.encrypt(self._nonce(number), chunk, self._head)
 
     def open(self, number: int, sealed: Content) -> bytes:
-        """Return a chunk, opened. Raises RemoteError if it is not authentic, or has another number."""
+        """Decrypt one chunk. Raises RemoteError if it was modified or belongs at another index."""
         try:
             return self._cipher.decrypt(self._nonce(number), sealed, self._head)
         except InvalidTag:
@@ -79,7 +79,7 @@ class ChunkCipher:
 
 
 def chunks_of(parts: Iterable[Content]) -> Iterator[Content]:
-    """Cut a payload into chunks. Only a chunk that lies across two parts, and the last one, are copied."""
+    """Split a payload into chunks. Only the last chunk and chunks that span two parts are copied."""
     rest = bytearray()
     for part in parts:
         view = memoryview(part)
@@ -91,18 +91,16 @@ def chunks_of(parts: Iterable[Content]) -> Iterator[Content]:
     yield rest
 
 
-# Reads any part of an envelope's payload, wherever the envelope is kept: only the part that is read is in memory.
-
-
 class PayloadReader:
-    """Opens the chunks that a part lies in. The last one is kept, so reading in order opens each once.
+    """Random access to an envelope's payload, decrypting only the chunks that are read.
 
-    Only authentic bytes are returned. Whether the envelope is complete, only ``open_envelope`` checks.
+    The most recent chunk is cached, so sequential reads decrypt each chunk once. All returned bytes are authenticated,
+    but only ``open_envelope`` checks that the envelope is complete.
 
     Args:
-        read: returns the envelope's bytes from one place up to another.
-        size: of the envelope.
-        content_key: that of the header, 32 bytes.
+        read: returns the envelope's bytes between two offsets.
+        size: the envelope's length.
+        content_key: the 32-byte key that belongs to the header.
     """
 
     def __init__(self, read: Callable[[int, int], bytes], size: int, content_key: bytes, header: Header) -> None:
@@ -113,10 +111,10 @@ class PayloadReader:
         self._number, self._chunk = -1, b""
 
     def read(self, start: int, stop: int) -> bytes:
-        """Return the payload's bytes from ``start`` up to ``stop``, which must lie in it.
+        """Return the payload from ``start`` to ``stop``. The range must lie within the payload.
 
         Raises:
-            RemoteError: they are not what was sealed.
+            RemoteError: a chunk fails authentication.
         """
         numbers = range(start // CHUNK, -(-stop // CHUNK))
         return b"".join(

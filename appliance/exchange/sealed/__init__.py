@@ -1,5 +1,7 @@
-"""The paper's exchange: each site seals its update to the leader, which opens it.
+"""The ``sealed`` exchange: each site encrypts its update to the aggregator, which reads it without learning the sender.
 
-``gathering`` and ``giving`` decide, and do no I/O. A ``stem`` of peers hides who sent an update, and a blind token
-(``tokens``) shows that some member did. ``encoder`` makes an update smaller.
+This is the exchange of the original paper (docs/internals/protocol.md, section 4). ``aggregator`` and ``participant``
+are its sans-I/O state machines, and ``actions`` defines their actions and events. ``anonymous_routing`` hides the
+sender, and ``blind_tokens`` proves that it is a member. ``update_encoder`` compresses an update, and ``sealed_update``
+stores it on the aggregator until the round closes.
 """

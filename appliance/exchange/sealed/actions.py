@@ -1,4 +1,4 @@
-"""What only the sealed exchange asks its shells to do, and hears from them. Plain values."""
+"""Actions and events of the sealed exchange, passed between its state machines and the I/O adapters."""
 
 from dataclasses import dataclass
 
@@ -11,9 +11,9 @@ from appliance.rounds.plan import RoundPlan
 
 @dataclass(frozen=True, slots=True)
 class StartCollecting(ExchangeAction):
-    """Begin to collect the updates of the agenda's round; make a fresh round key and a key for tokens.
+    """Start collecting updates for the planned round, with a fresh round key and token key.
 
-    Answer with ``TokenKeyMade``, or with ``Aggregator.aggregation_failed``.
+    The result is reported as ``TokenKeyCreated``, or to the aggregator as an aggregation failure.
     """
 
     term: Term
@@ -22,7 +22,7 @@ class StartCollecting(ExchangeAction):
 
 @dataclass(frozen=True, slots=True)
 class SignToken(ExchangeAction):
-    """Sign, blindly, the one token of a member in this round, and send it the signature."""
+    """Blindly sign a member's one token for this round, and send back the signature."""
 
     member: NodeName
     blinded: bytes
@@ -30,14 +30,14 @@ class SignToken(ExchangeAction):
 
 @dataclass(frozen=True, slots=True)
 class CountUpdate(ExchangeAction):
-    """Add the opened update to the sum."""
+    """Add a decrypted update to the round's aggregation."""
 
     handle: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendReceipt(ExchangeAction):
-    """Seal a receipt to the reply key of the opened update, send it, and forget the update's arrays."""
+    """Send a receipt, sealed to the update's reply key, and release the update's handle."""
 
     handle: int
     accepted: bool
@@ -46,7 +46,7 @@ class SendReceipt(ExchangeAction):
 
 @dataclass(frozen=True, slots=True)
 class RequestToken(ExchangeAction):
-    """Ask the leader to sign this node's token of a round, blindly; answer with ``TokenReceived``."""
+    """Ask the aggregator to blindly sign this node's token. The result is reported as ``TokenReceived``."""
 
     leader: NodeName
     term: Term
@@ -56,11 +56,11 @@ class RequestToken(ExchangeAction):
 
 @dataclass(frozen=True, slots=True)
 class Deliver(ExchangeAction):
-    """Seal the kept update to the announced key, with a fresh reply key in it, and send it on its way.
+    """Seal the pending update to the announced key, with a fresh reply key, and send it.
 
     Attributes:
-        token_key: the key of the round's token that goes with it.
-        within_s: send it at a random moment within this time, so that its time says little about whose it is.
+        token_key: identifies the token to include.
+        max_delay_s: send after a random delay of up to this long, so that timing reveals little about the sender.
     """
 
     update_id: bytes
@@ -71,14 +71,14 @@ class Deliver(ExchangeAction):
 
 @dataclass(frozen=True, slots=True)
 class TokenKeyMade(CollectorEvent):
-    """The round's keys are there, so the round can be announced."""
+    """The round's keys are ready, so the round can be announced."""
 
     token_key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class TokenRequested(CollectorEvent):
-    """A member wants its token of the round."""
+    """A member has requested its token for the round."""
 
     member: NodeName
     blinded: bytes
@@ -86,12 +86,12 @@ class TokenRequested(CollectorEvent):
 
 @dataclass(frozen=True, slots=True)
 class OpenedUpdate(CollectorEvent):
-    """What the aggregator's thread found in an envelope.
+    """The worker thread has decrypted and validated an update.
 
     Attributes:
-        token: identifies the update's token of this round; empty if the update has no valid one.
-        handle: names the opened arrays and reply key that wait in the thread.
-        refusal: what is wrong with the content itself; empty if it can be counted.
+        handle: refers to the weights and the reply key, which stay with the worker thread.
+        token: the id of the update's token; empty if it has no valid token for this round.
+        rejection: the reason why the content is invalid; empty if it is valid.
     """
 
     handle: int
@@ -103,24 +103,24 @@ class OpenedUpdate(CollectorEvent):
     refusal: str
 
     def unwanted(self) -> list[AggregatorAction]:
-        """As ``CollectorEvent.unwanted``: the update's author is told."""
+        """Reject the update with a receipt, because no round is open."""
         return [SendReceipt(self.handle, accepted=False, reason="no round is open")]
 
 
 @dataclass(frozen=True, slots=True)
 class TokenReceived(SubmitterEvent):
-    """The token of the round with this token key is here."""
+    """This node has its token for the round with this token key."""
 
     token_key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class ReceiptReceived(SubmitterEvent):
-    """A receipt was opened.
+    """A receipt has been decrypted.
 
     Attributes:
-        key_id: of the leader's key that the update was sealed to.
-        reason: why it does not count, as the leader wrote it.
+        key_id: the aggregator key that the update was sealed to.
+        reason: the aggregator's reason for a rejection.
     """
 
     update_id: bytes

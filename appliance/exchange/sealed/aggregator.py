@@ -1,4 +1,4 @@
-"""The leader's side of a sealed round: tokens for the members, and updates that nobody can tell apart."""
+"""The aggregator's side of the sealed exchange: issues blind tokens and accepts one anonymous update per token."""
 
 from appliance.common.absence import Absence, still_training
 from appliance.common.ids import Monotonic, NodeName
@@ -21,17 +21,16 @@ from appliance.rounds.plan import RoundPlan
 
 
 class SealedCollector:
-    """As ``Gathering``.
+    """The ``UpdateCollector`` of the sealed exchange.
 
     Attributes:
-        accepted: the counted updates' samples, by token.
-        refused: the reasons, by token.
+        accepted: the sample count of each accepted update, by token.
+        rejected: the reason for each rejection, by token.
     """
 
     roster: Cohort | None = None
 
     def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
-        """Begin without keys, and with no update."""
         self._agenda = agenda
         self._chair = chair
         self._token_key = b""
@@ -44,36 +43,36 @@ class SealedCollector:
 
     @property
     def is_ready(self) -> bool:
-        """As ``Gathering.is_ready``."""
+        """Whether the token key exists, so that the round can be announced."""
         return bool(self._token_key)
 
     @property
     def terms(self) -> SealingParameters | None:
-        """As ``Gathering.terms``."""
+        """The sealing parameters for the round announcement."""
         encoding = "float32" if self._agenda.kind != "train" else self._agenda.study.delivery.compression
         return SealingParameters(self._token_key, self._deliver, encoding)
 
     @property
     def counted(self) -> int:
-        """As ``Gathering.counted``."""
+        """The number of accepted updates."""
         return len(self.accepted)
 
     @property
     def answered(self) -> int:
-        """As ``Gathering.answered``: each update stands for a member, since each has a token."""
+        """The number of members whose update has arrived. Each token represents one member."""
         return len(self.accepted) + len(self.refused)
 
     @property
     def samples(self) -> SampleTotal:
-        """As ``Gathering.samples``."""
+        """The total sample count of the accepted updates."""
         return sum(self.accepted.values())
 
     def begin(self) -> list[AggregatorAction]:
-        """As ``Gathering.begin``."""
+        """Request the round's keys."""
         return [StartCollecting(self._chair.term, self._agenda)]
 
-    def take(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - the interface has a time
-        """As ``Gathering.take``."""
+    def take(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - required by the interface
+        """Handle a new token key, a token request or a decrypted update."""
         match event:
             case TokenKeyMade(token_key) if is_open:
                 self._token_key, self._is_news = token_key, True
@@ -84,7 +83,7 @@ class SealedCollector:
         return []
 
     def _take_update(self, update: OpenedUpdate, *, is_open: bool) -> list[AggregatorAction]:
-        """Count an update, or say why not (invariant 4)."""
+        """Accept or reject an update, and send a receipt. Each token counts at most once (invariant 4)."""
         refusal, actions = self._refusal(update, is_open=is_open), list[AggregatorAction]()
         if is_open and update.round == self._agenda.round:
             if not refusal and update.token not in self.accepted:
@@ -93,14 +92,14 @@ class SealedCollector:
                 self.refused.pop(update.token, None)
                 actions.append(CountUpdate(update.handle))
             elif refusal and update.token and update.token not in self.accepted:
-                self.refused[update.token] = refusal  # an update without a token stands for no member
+                self.refused[update.token] = refusal  # only an update with a token represents a member
         return [*actions, SendReceipt(update.handle, accepted=not refusal, reason=refusal)]
 
     def _refusal(self, update: OpenedUpdate, *, is_open: bool) -> str:
-        """Return why an update does not count in this round; empty if it does (invariant 4)."""
+        """Return the reason to reject an update, or an empty string to accept it (invariant 4)."""
         open_round = self._agenda.round
         if update.round != open_round:
-            return f"it is for round {update.round}, and round {open_round} is open"
+            return f"it is for round {update.round}, but round {open_round} is open"
         counted = self._update_ids.get(update.token)
         if counted is not None:
             return "" if counted == update.update_id else "its token was used for another update"
@@ -111,7 +110,7 @@ class SealedCollector:
         return update.refusal
 
     def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
-        """As ``Gathering.look``."""
+        """Allow delivery once training has ended or the deadline is near, and check whether the round can close."""
         electorate = self._chair.electorate
         if not self._deliver and (now >= self._last_call(round_) or not electorate.training(round_)):
             self._deliver = self._is_news = True
@@ -125,15 +124,15 @@ class SealedCollector:
         return CollectionResult(outcome, is_news)
 
     def _last_call(self, round_: Attendance) -> float:
-        """Return when finished updates are delivered at the latest, even if others still train."""
+        """Return the time at which finished updates are delivered even if other sites are still training."""
         whole_s = round_.deadline - round_.opened_at
         return round_.deadline - min(self._window_s + self._chair.transfer.seconds + LAST_CALL_S, whole_s / 2)
 
     def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
-        """As ``Gathering.missing``.
+        """Return the members whose updates are missing, with a reason for each.
 
-        Updates have no names, and a node can have sent its update before it died. So possible absentees are named only
-        if they are no more than the missing updates.
+        Updates are anonymous, and a node may have sent its update before it failed. So each group of candidates is
+        named only if the total does not exceed the number of missing updates.
         """
         electorate = self._chair.electorate
         count = len(electorate.members) - self.answered
@@ -154,7 +153,7 @@ class SealedCollector:
         return found
 
     def progress(self, round_: Attendance) -> str:
-        """As ``Gathering.progress``."""
+        """Describe the round's progress for status output."""
         electorate = self._chair.electorate
         expected = electorate.expected(round_, self.answered)
         if not self._deliver:

@@ -1,15 +1,15 @@
-"""The way of an envelope along a few peers, before one of them delivers it. Pure.
+"""Anonymous routing: an envelope takes a random path through peers before one of them delivers it. No I/O.
 
-The leader sees who delivers an envelope: on a direct way, its author. So an envelope first goes along a *stem* of
-random peers (Reiter and Rubin, "Crowds: Anonymity for Web Transactions", 1998, section 3; the word is from Bojja
-Venkatakrishnan et al., "Dandelion", 2017). It differs from Crowds in one point: each hop is chosen among all relays
-*with the chooser itself*, the first hop too. So the node at any position, and the one that delivers, is each relay with
-the same probability, wherever the envelope began: to a leader that works with no relay, the one that delivers says
-nothing at all. Without the chooser among them, the one that delivers would be the author less often than others, and
-that is knowledge too.
+The aggregator sees who delivers an envelope, so direct delivery would reveal the sender. The routing follows Reiter and
+Rubin 1998, "Crowds: Anonymity for Web Transactions", section 3, and corresponds to the stem phase of Bojja
+Venkatakrishnan et al. 2017, "Dandelion". Every hop, including the first, is chosen uniformly among all relays,
+*including the node that chooses*. Each position on the path, including the last, is thus independent of the sender, and
+an aggregator that colludes with no relay learns nothing from it. If nodes excluded themselves, the sender would be less
+likely than others to deliver, which would leak information.
 
-After a hop the way goes on with probability ``GOES_ON``. No hop is counted: a count would tell a relay how near the
-author is. A relay that spies for the leader learns more than the leader alone (docs/internals/threats.md has figures).
+After each hop, the path continues with probability ``FORWARD_PROBABILITY``. There is no hop counter, because it would
+tell a relay how close the sender is. A relay that colludes with the aggregator does learn more than the aggregator
+alone; docs/internals/threats.md has figures.
 """
 
 from collections import Counter, OrderedDict
@@ -20,11 +20,11 @@ from random import Random
 from appliance.common.ids import NodeName
 
 GOES_ON = 0.5
-"""The probability of another hop. A stem has two hops on average; among N relays they are 2 - 2/N sends."""
+"""The probability of another hop. A path has two hops on average, which takes 2 - 2/N sends among N relays."""
 
 VISITS = 4
-"""How often one envelope may pass a node. A random way comes back now and then; one that comes back for ever is a
-hostile member's repetition, which must cost the others nothing.
+"""The number of times that one envelope may pass through a node. A random path sometimes revisits a node, but the limit
+stops a malicious member from loading others by replaying an envelope forever.
 """
 
 _REMEMBERED = 4096
@@ -32,24 +32,24 @@ _REMEMBERED = 4096
 
 @dataclass(frozen=True, slots=True)
 class ForwardToPeer:
-    """Hand the envelope on to this peer."""
+    """Forward the envelope to this peer."""
 
     peer: NodeName
 
 
 @dataclass(frozen=True, slots=True)
 class DeliverToLeader:
-    """The stem ends here: deliver the envelope to the leader."""
+    """End the path and deliver the envelope to the leader."""
 
 
 Way = ForwardToPeer | DeliverToLeader
 
 
 class CrowdsRouter:
-    """This node's part in the stems of all envelopes.
+    """Chooses the next hop for envelopes that this node sends or forwards.
 
     Args:
-        random: unpredictable for others; ``random.SystemRandom`` in a real node.
+        rng: must be unpredictable to others; ``random.SystemRandom`` in production.
     """
 
     def __init__(self, node: NodeName, random: Random) -> None:
@@ -59,16 +59,16 @@ class CrowdsRouter:
         self._order: OrderedDict[bytes, None] = OrderedDict()
 
     def begin(self, relays: Collection[NodeName]) -> Way:
-        """Return the way that an envelope of this node's own takes first.
+        """Choose the first hop for one of this node's own envelopes.
 
         Args:
-            relays: the members that can be reached, this node among them, and not the leader: it would get the envelope
-                from the author, whom no relay has hidden yet.
+            relays: the reachable members, including this node. The leader must be excluded, or it could receive the
+                envelope straight from the sender.
         """
         return self._hop(relays)
 
     def arrived(self, envelope_id: bytes, relays: Collection[NodeName]) -> Way | None:
-        """Return the way on for an envelope that a peer handed on; None if it has been here too often."""
+        """Choose the next hop for an envelope from a peer. Return None if it has exceeded ``MAX_VISITS``."""
         self._visits[envelope_id] += 1
         self._order[envelope_id] = None
         self._order.move_to_end(envelope_id)

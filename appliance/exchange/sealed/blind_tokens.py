@@ -1,9 +1,11 @@
-"""A member's side: asks for the token of a round, and unblinds it.
+"""Anonymous tokens from RSA blind signatures (RFC 9474), which limit each member to one update per round.
 
-All that is random in a token comes from a seed that never leaves the node, and from the round's token key: HKDF gives
-the nonce, the salt and the blinding factor. So a node that starts again in the middle of a round asks with the same
-blinded message, gets the same signature, and has its token back, though it wrote nothing down. To the leader the three
-are as good as random: it does not know the seed, and no two token keys give the same values.
+The aggregator's ``TokenIssuer`` signs one blinded token per member and round. The member's ``TokenClient`` unblinds it,
+so the aggregator cannot link the token to the request.
+
+HKDF derives a token's nonce, salt and blinding factor from the round's token key and a seed that never leaves the node.
+A node that restarts during a round therefore sends the same blinded message and recovers the same token, without having
+stored it. To the aggregator these values are pseudorandom: it does not know the seed, and they differ for each key.
 """
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
@@ -16,15 +18,12 @@ from appliance.common.ids import NodeName
 from appliance.common.random import RandomBytes
 from appliance.crypto import blind_rsa
 
-# What a token is.
-
-
 NONCE_BYTES = 32
 _LABEL = b"p2pfl-node/token/1"
 
 
 class Token(Struct, frozen=True):
-    """A nonce of a member's choice, and the leader's signature, which it gave without seeing either.
+    """A member's nonce and the aggregator's signature of it. The aggregator saw neither when it signed.
 
     Attributes:
         nonce: 32 bytes; the random prefix of the prepared message (RFC 9474, section 4.1).
@@ -36,18 +35,15 @@ class Token(Struct, frozen=True):
 
 
 def message_of(nonce: bytes) -> bytes:
-    """Return the prepared message that is signed for a nonce."""
+    """Return the prepared message (RFC 9474, section 4.1) for a nonce."""
     return nonce + _LABEL
 
 
-# The leader's side: one token for each member, in one round.
-
-
 class TokenIssuer:
-    """Signs and checks the tokens of one round of one term, with a key of its own.
+    """Issues and verifies the tokens of one round in one term.
 
-    A blind signature can't bind what it does not see, so the key stands for the round: a token that was signed in
-    another round, and saved up, is not valid in this one.
+    A blind signature cannot bind a round number that the signer does not see, so each round has its own key. A token
+    saved from another round is thus invalid.
     """
 
     def __init__(self, key: RSAPrivateKey, random: RandomBytes) -> None:
@@ -57,21 +53,21 @@ class TokenIssuer:
         self._signed: dict[NodeName, tuple[bytes, bytes]] = {}
 
     def sign(self, member: NodeName, blinded: bytes) -> bytes:
-        """Return the signature for a member; the same one if it asks again, since an answer may have been lost.
+        """Blindly sign a member's token. A repeated request gets the same signature, in case the reply was lost.
 
         Raises:
-            RemoteError: the member asks for a second token.
+            RemoteError: the member requests a second token.
         """
         known, signature = self._signed.get(member, (None, b""))
         if known is None:
             signature = blind_rsa.sign(blinded, self._key, self._random)
             self._signed[member] = blinded, signature
         elif known != blinded:
-            raise RemoteError(f"token: {member} has had its token of this round, and wants another")
+            raise RemoteError(f"token: {member} already has a token for this round, and requested another")
         return signature
 
     def check(self, token: Token) -> bytes:
-        """Return what identifies a token in this round. Raises RemoteError if the token is not of this round."""
+        """Verify a token and return its id, the nonce. Raises RemoteError if it is not valid for this round."""
         blind_rsa.verify(message_of(token.nonce), token.signature, self._public_key)
         return token.nonce
 
@@ -87,10 +83,10 @@ class _Secrets(Struct, frozen=True):
 
 
 class Wallet:
-    """Makes the tokens of one node.
+    """Blinds and finalizes one node's tokens.
 
     Args:
-        seed: 32 random bytes, the same at each start of the node.
+        seed: 32 random bytes that persist across restarts.
     """
 
     def __init__(self, seed: bytes) -> None:
@@ -99,19 +95,19 @@ class Wallet:
         self._seed = seed
 
     def ask(self, key: RSAPublicKey, key_id: bytes) -> bytes:
-        """Return the blinded message that the leader is to sign with a round's token key.
+        """Return the blinded message for the aggregator to sign with a round's token key.
 
         Raises:
-            RemoteError: not a valid key.
+            RemoteError: the key is invalid.
         """
         secrets = self._secrets(key, key_id)
         return blind_rsa.blind(message_of(secrets.nonce), secrets.salt, secrets.factor, key)
 
     def take(self, key: RSAPublicKey, key_id: bytes, signature: bytes) -> Token:
-        """Return the token, from the leader's answer.
+        """Unblind the aggregator's signature and return the token.
 
         Raises:
-            RemoteError: the answer is not the leader's signature over what ``ask`` gave.
+            RemoteError: it is not a valid signature of the message from ``blind``.
         """
         secrets = self._secrets(key, key_id)
         whole = blind_rsa.finalize(message_of(secrets.nonce), signature, secrets.factor, key)

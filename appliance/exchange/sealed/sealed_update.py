@@ -1,4 +1,4 @@
-"""An update that waits for its round to close: sealed, in a file, and opened part by part when it is read."""
+"""On-disk storage of a received update until its round closes. It stays encrypted, and is decrypted chunk by chunk."""
 
 from pathlib import Path
 from typing import Any
@@ -16,50 +16,50 @@ from appliance.storage.temp_files import Spooled
 
 
 class SealedUpdate:
-    """The envelope of an update that was checked; only the key that opens it is in memory."""
+    """A validated update's envelope in a temporary file. Only its key and one cached chunk are held in memory."""
 
     def __init__(self, folder: Path, envelope: Content, content_key: bytes, header: Header) -> None:
-        """Put the envelope aside. Raises StateError."""
+        """Write the envelope to a temporary file. Raises StateError."""
         self._folder = folder
         self._file = Spooled(folder, envelope)
         self._reader = PayloadReader(self._file.read, self._file.size, content_key, header)
 
     def weights(self, encoded: Encoded, payload: bytes, base: Weights) -> Weights:
-        """Return the update's weights, which can be read until ``close``.
+        """Return the update's weights, which are read lazily from the file until ``close``.
 
         Args:
-            encoded: the update, as views into ``payload``; neither is kept.
-            payload: of the envelope.
-            base: of the round; not looked at if the update is exact.
+            encoded: the parsed update, as views into ``payload``. Neither is retained.
+            payload: the decrypted envelope.
+            base: the round's base model. Ignored if the update is not compressed.
         """
         beginning = _address(np.frombuffer(payload, np.uint8))
 
         def move(values: NDArray[Any]) -> _SealedArray:
             start = _address(values) - beginning
             if not 0 <= start <= len(payload) - values.nbytes:
-                raise AssertionError("the update is no view into its envelope's payload")
+                raise AssertionError("the update is not a view into its envelope's payload")
             return _SealedArray(self, start, values.size, values.dtype)
 
         return encoded.elsewhere(move).restored(base)
 
     def read(self, start: int, stop: int) -> bytes:
-        """Return a part of the payload. Raises StateError."""
+        """Decrypt a byte range of the payload. Raises StateError."""
         try:
             return self._reader.read(start, stop)
         except RemoteError:
-            # It was authentic when it came: this is no peer's doing.
-            raise StateError(f"an update kept in {self._folder} is damaged: check the disk") from None
+            # It was authenticated on arrival, so the corruption is local.
+            raise StateError(f"an update stored in {self._folder} is damaged: check the disk") from None
 
     def close(self) -> None:
-        """Give its space back; no part of it can be read any more."""
+        """Release the file. The update cannot be read afterwards."""
         self._file.close()
 
 
 class _SealedArray:
-    """The numbers of one tensor."""
+    """A ``LazyArray`` over one tensor of a sealed update."""
 
     def __init__(self, update: SealedUpdate, start: int, count: int, type_: np.dtype[Any]) -> None:
-        """``start``: the first number's place in the payload."""
+        """``start`` is the tensor's byte offset in the payload."""
         self._update = update
         self._start = start
         self._count = count

@@ -1,4 +1,4 @@
-"""Encodes the kept update as a round takes it, and keeps the residual for the next one (error feedback)."""
+"""Compresses the pending update, and carries its residual over to the next round (error feedback)."""
 
 import logging
 import threading
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Sealed:
-    """The update that was encoded last, for which leader, and its residual."""
+    """The residual of the most recently encoded update, and the aggregator key that it was encoded for."""
 
     update_id: bytes
     study: StudyName
@@ -29,13 +29,13 @@ class _Sealed:
 
 
 class UpdateEncoder:
-    """One node's encoding. Safe to use from several threads.
+    """Encodes a node's updates and manages their residuals. Thread-safe.
 
-    The residual on disk changes at one moment only: when a round is committed with this node's update. Until then the
-    same update has the same values for every leader, whatever dies in between. An update that was refused or came too
-    late leaves no trace. An update counts as not accepted if its receipt never came.
+    The active residual changes only when a round that includes this node's update is committed. Until then, an update
+    encodes to the same values for every aggregator, even across crashes. A rejected or late update leaves the residual
+    unchanged, and so does one whose receipt never arrived.
 
-    A residual that can't be used keeps no node from training: the log says so, and one round is a little less exact.
+    An unusable residual does not block training. It is logged, and makes one round slightly less accurate.
     """
 
     def __init__(self, models: ModelStore, residuals: ResidualStore) -> None:
@@ -45,10 +45,11 @@ class UpdateEncoder:
         self._sealed: _Sealed | None = None
 
     def encode(self, update: PendingUpdate, encoding: Encoding, announcement: LeaderKeyAnnouncement) -> memoryview:
-        """Return the bytes of an update for the leader that announced this key.
+        """Encode an update for the aggregator that announced this key.
 
         Raises:
-            ApplianceError: the base model is not here; StateError: it can't be read.
+            ApplianceError: the base model is missing.
+            StateError: the base model cannot be read.
         """
         if encoding == "float32":
             return update.weights
@@ -63,7 +64,7 @@ class UpdateEncoder:
         return memoryview(content)
 
     def accepted(self, update_id: bytes, key_id: bytes) -> None:
-        """The leader with this key has accepted an update: store its residual, beside the one that is in force."""
+        """Stage the residual of an update that the aggregator has accepted, next to the active residual."""
         with self._lock:
             sealed = self._sealed
             if sealed is None or (sealed.update_id, sealed.key_id) != (update_id, key_id):
@@ -73,16 +74,16 @@ class UpdateEncoder:
             try:
                 self._residuals.put_next(residual)
             except StateError as error:
-                log.warning("what the update lost by its encoding can't be kept: %s", error)
+                log.warning("can't store the update's compression residual: %s", error)
 
     def settle(self, update_id: bytes, key_id: bytes) -> None:
-        """A round is committed with the updates under a leader's key. If this one counted, its residual is in force."""
+        """Handle a committed round: activate the staged residual if this update was accepted under ``key_id``."""
         with self._lock:
             self._sealed = None
             try:
                 found = self._residuals.settle(update_id, key_id)
             except StateError as error:
-                log.warning("what the update lost by its encoding can't be kept: %s", error)
+                log.warning("can't store the update's compression residual: %s", error)
             else:
                 if found is not None:
                     log.warning("%s", found.reason)
@@ -96,11 +97,11 @@ class UpdateEncoder:
                 return None
             try:
                 if found.study != study:
-                    raise RemoteError("another study's data is in it")
+                    raise RemoteError("it belongs to another study")
                 return parse_update(found.weights, layout)
             except RemoteError as error:
-                log.info("the residual of earlier updates is of no use and is dropped: %s", error.reason)
+                log.info("discarding the unusable compression residual: %s", error.reason)
                 self._residuals.drop()
         except StateError as error:
-            log.warning("the residual of earlier updates is left out: %s", error)
+            log.warning("ignoring the compression residual: %s", error)
         return None

@@ -1,10 +1,61 @@
-"""Locked sums: the cluster learns the sum of a round's updates, and nobody reads a single one (docs/privacy.md).
+"""Secure aggregation (``exchange = "sum"``): the cluster learns the sum of a round's updates, but no individual update.
 
-A site adds masks to its update. Each pair of sites shares one mask, which one of them adds and the other subtracts:
-these cancel out in the sum. The site's own mask, its *lock*, does not. The sum is committed while it is still locked.
-Then the members open that one sum, and never another one of the same round.
+The protocol is a variant of SecAgg, from Bonawitz et al. 2017, "Practical Secure Aggregation for Privacy-Preserving
+Machine Learning". The aggregator is the paper's server. Each member u of a cohort sends, modulo 2^32,
 
-``agreement`` is one node's part before it masks, ``masks`` the masks, ``code`` turns weights into whole numbers,
-``shamir`` divides a lock, ``unlocking`` puts locks together again, ``keeping`` is what must be durable, and ``work``
-does what takes long.
+    y_u = x_u + PRG(b_u) + (sum of PRG(s_uv) for v > u) - (sum of PRG(s_uv) for v < u)
+
+where x_u is its quantized update, s_uv a pairwise key, and b_u its self-mask seed. Pairwise masks cancel in the sum.
+The self-masks are removed afterwards, with the help of share holders that each have a Shamir share of every b_u.
+
+docs/internals/protocol.md, section 6, specifies the bytes; docs/privacy.md states what is and is not protected. No
+outside cryptographer has reviewed this variant.
+
+Phases
+------
+
+After training, the aggregator announces a ``Cohort``: the members whose updates are summed, and the share holders. Each
+node validates it against its own log. The paper's rounds follow:
+
+0. AdvertiseKeys: each share holder sends fresh public keys to each member (``AdvertiseKeys``).
+1. ShareKeys: each member replies with an encrypted share of its seed (``SeedShare``). This exchange also establishes
+   the pairwise keys. Nodes store their shares durably before they continue.
+2. MaskedInputCollection: each member sends y_u (``MaskedUpdate``), and the other holders confirm their shares
+   (``SharesStored``). The aggregator adds up the masked updates.
+3. ConsistencyCheck: a quorum stores the masked sum, and consensus commits it (``MaskedSum``).
+4. Unmasking: holders send their shares (``UnmaskShares``). The aggregator reconstructs the seeds and sends them to the
+   nodes (``SelfMaskSeeds``), which unmask the sum and compute the next global model.
+
+Deviations from the paper
+-------------------------
+
+- Pairwise keys are not secret-shared, so a dropout before the commit is not repaired. The aggregator announces a new
+  cohort instead, and members mask the same updates with fresh keys. A cross-silo cluster is small enough for this, and
+  pairwise masks never have to be revealed. After the commit, any ``Privacy.threshold`` holders can unmask the sum.
+- Consensus replaces the signatures of the consistency check. A holder also records durably which sum it helps to
+  unmask, and rejects any other of that round, because the difference between two sums could reveal an update.
+- The sum is committed while still masked. The aggregator is an elected node that can fail, and its successor must be
+  able to finish the round with the same sum.
+- Every node unmasks the sum itself and accepts only the model it computed, so the aggregator cannot substitute one.
+- Keys and shares are sent peer to peer, not through the server. The mTLS mesh already authenticates peers.
+- Share holders include reachable nodes outside the cohort's members, so that every quorum contains a correct holder.
+- Key agreement combines X25519 with ML-KEM-768, so that recorded traffic stays secret from a future quantum computer.
+- Each share carries a hash commitment to its seed, so that invalid shares can be detected and skipped.
+- The vector also carries the update's weight and evaluation statistics, so that these too are revealed only as totals.
+  Sample counts are rounded (``appliance.aggregation.count_rounding``), or a site's absence would reveal its count.
+
+Modules
+-------
+
+- ``aggregator``: chooses cohorts, tracks masked updates, and retries after dropouts.
+- ``participant``: reports a finished update and tracks its acknowledgement.
+- ``cohort_validation``: the checks that a node makes before it joins a cohort.
+- ``masking``: key agreement, seed sharing and mask generation.
+- ``quantization``: fixed-point encoding of weighted deltas.
+- ``share_store``: durable seeds and shares, and the record of which sum was unmasked.
+- ``unmasking``: reconstruction of seeds from shares.
+- ``jobs``: the blocking work of masking, summing and unmasking vectors.
+
+The messages are in ``appliance.protocol.secagg_messages``, and the I/O in ``appliance.node.handlers``. In wire and disk
+formats, the field ``roster`` is a cohort id and ``lock`` is a self-mask seed.
 """

@@ -1,4 +1,4 @@
-"""The leader's side of a summed round: whose updates are added, and whose masked updates have arrived."""
+"""The aggregator's side of secure aggregation: chooses the cohort, tracks masked updates, and retries on dropout."""
 
 from collections import Counter
 from collections.abc import Collection
@@ -16,12 +16,12 @@ from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 PATIENCE_S = 6.0
-"""Beside the time that an update takes on its way. Members still missing then are left out of the next roster."""
+"""Timeout of an attempt, in addition to transfer time. Unresponsive members are excluded from the next cohort."""
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedUpdateReceived(CollectorEvent):
-    """A member's masked update is here."""
+    """A member's masked update has arrived."""
 
     member: NodeName
     roster: bytes
@@ -29,7 +29,7 @@ class MaskedUpdateReceived(CollectorEvent):
 
 @dataclass(frozen=True, slots=True)
 class ShareStatus(CollectorEvent):
-    """A holder says whether it has its shares."""
+    """A share holder reports whether it has all its shares."""
 
     member: NodeName
     message: SharesStored | SharesMissing
@@ -37,14 +37,14 @@ class ShareStatus(CollectorEvent):
 
 @dataclass(slots=True)
 class _Attempt:
-    """One roster, and what has come of it.
+    """The state of one attempt to collect the masked updates of a cohort.
 
     Attributes:
-        until: the deadline for its members.
-        absent: why the other sites were not named. They may be ready by the time that the sum is complete.
-        arrived: members whose masked updates are here.
-        held: holders that said that they have their shares.
-        missing: what each holder said that it lacks of others.
+        deadline: the time at which the attempt fails.
+        absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
+        arrived: members whose masked updates have arrived.
+        confirmed: holders that have confirmed their shares.
+        missing: for each holder, the members whose shares it reports as missing.
     """
 
     roster: Cohort
@@ -56,17 +56,19 @@ class _Attempt:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all masked updates are here, and all holders have what opens their sum."""
+        """Whether all masked updates have arrived and all holders have their shares."""
         return self.arrived >= set(self.roster.members) and self.arrived | self.held >= set(self.roster.holders)
 
     def has_failed(self, live: Collection[NodeName], now: Monotonic) -> bool:
-        """Tell whether this will not be complete in time: a node is down, or they have waited long enough."""
+        """Return whether the deadline has passed or a holder is down."""
         return now >= self.until or not set(self.roster.holders) <= set(live)
 
     def at_fault(self, live: Collection[NodeName]) -> frozenset[NodeName]:
-        """Return the members to leave out of the next roster. Of two that blame each other, nobody can tell who lies.
+        """Return the nodes to exclude from the next cohort.
 
-        If all are silent, nobody is left out: then it is this leader that hears nothing.
+        Holders that are down are excluded. A report of a missing share implicates both nodes, since either could be
+        Byzantine, so the most implicated nodes are excluded until no report remains. Failing that, silent holders are
+        excluded, unless no update has arrived at all, which suggests that the fault is this aggregator's.
         """
         down = frozenset(self.roster.holders) - frozenset(live)
         pairs = {frozenset((holder, other)) for holder, others in self.missing.items() for other in others - {holder}}
@@ -80,14 +82,13 @@ class _Attempt:
 
 
 class SecAggCollector:
-    """As ``Gathering``. Nothing has to be made ready, and nothing is sealed."""
+    """The ``UpdateCollector`` of secure aggregation. It needs no round keys, so it is ready at once."""
 
     is_ready = True
     terms = None
     samples: SampleTotal = 0
 
     def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
-        """Begin while the sites train."""
         self._agenda = agenda
         self._chair = chair
         self._attempt: _Attempt | None = None
@@ -95,25 +96,25 @@ class SecAggCollector:
 
     @property
     def roster(self) -> Cohort | None:
-        """As ``Gathering.roster``."""
+        """The cohort of the current attempt, if any."""
         return None if self._attempt is None else self._attempt.roster
 
     @property
     def counted(self) -> int:
-        """As ``Gathering.counted``."""
+        """The number of masked updates received in the current attempt."""
         return 0 if self._attempt is None else len(self._attempt.arrived)
 
     @property
     def answered(self) -> int:
-        """As ``Gathering.answered``."""
+        """The number of members whose masked update has arrived."""
         return self.counted
 
     def begin(self) -> list[AggregatorAction]:
-        """As ``Gathering.begin``."""
+        """Do nothing: the cohort is chosen after training."""
         return []
 
     def take(self, event: CollectorEvent, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
-        """As ``Gathering.take``."""
+        """Record a masked update or a holder's report, if it belongs to the current cohort."""
         attempt = self._attempt
         if attempt is None or not is_open:
             return []
@@ -127,7 +128,7 @@ class SecAggCollector:
         return []
 
     def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
-        """As ``Gathering.look``."""
+        """Check the current attempt, and start a new one if there is none or it has failed."""
         attempt, live = self._attempt, self._chair.electorate.up
         notes: list[AggregatorAction] = []
         if attempt is not None and attempt.is_complete:
@@ -135,13 +136,13 @@ class SecAggCollector:
         if attempt is not None and attempt.has_failed(live, now):
             out = attempt.at_fault(live)
             without = f", without {listed(out)}" if out else ""
-            notes.append(LogMessage("info", f"round {round_.round} begins to add up its updates again{without}"))
+            notes.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
             self._left_out |= out
             self._attempt = None
         return self._attempt_anew(round_, now, notes) if self._attempt is None else CollectionResult()
 
     def _attempt_anew(self, round_: Attendance, now: Monotonic, notes: list[AggregatorAction]) -> CollectionResult:
-        """Name the sites whose updates are added, once all have finished or the deadline is near."""
+        """Choose a cohort once all sites have finished training or the deadline is near."""
         electorate, study = self._chair.electorate, self._agenda.study
         members = electorate.able(round_) & round_.finished - self._left_out
         holders = self._holders
@@ -166,7 +167,7 @@ class SecAggCollector:
 
     @property
     def _holders(self) -> frozenset[NodeName]:
-        """The members that can help to open a sum."""
+        """The nodes that are available as share holders."""
         electorate = self._chair.electorate
         return frozenset(electorate.up - self._left_out)
 
@@ -181,7 +182,7 @@ class SecAggCollector:
         return round_.deadline - min(2 * self._chair.transfer.seconds + LAST_CALL_S, whole_s / 2)
 
     def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
-        """As ``Gathering.missing``."""
+        """Return the members outside the cohort, with a reason for each."""
         attempt = self._attempt
         out = self._chair.electorate.members - set(() if attempt is None else attempt.roster.members)
         known = ({} if attempt is None else attempt.absent) | self._reasons(round_)
@@ -189,20 +190,20 @@ class SecAggCollector:
         return {member: known.get(member, otherwise) for member in out}
 
     def _reasons(self, round_: Attendance) -> dict[NodeName, Absence]:
-        """Return the members that can't train now, and why."""
+        """Return the members that currently cannot train, with a reason for each."""
         return self._chair.electorate.out_of_reach() | round_.absent
 
     def progress(self, round_: Attendance) -> str:
-        """As ``Gathering.progress``."""
+        """Describe the round's progress for status output."""
         if self._attempt is not None:
             count = f"{self.counted} of {len(self._attempt.roster.members)}"
-            return f"adding up the masked updates of round {round_.round}: {count} are here"
+            return f"collecting the masked updates of round {round_.round}: {count} received"
         electorate = self._chair.electorate
         expected = electorate.expected(round_, self.answered)
         text = still_training(expected, electorate.training(round_), self._agenda.kind)
         text = f"round {round_.round}: {text} (quorum {electorate.updates_needed})"
         if (here := len(self._holders)) < (needed := self._helpers_needed):
-            text += f"; {needed} members must be up to open its sum, and {here} are"
+            text += f"; unmasking needs {needed} members, and {here} are up"
         return text
 
 

@@ -1,7 +1,7 @@
-"""What takes long in the summed exchange: masking an update, adding masked ones, and opening the sum. On any thread.
+"""The blocking work of secure aggregation: masking an update, summing masked updates, and unmasking the sum.
 
-A vector of a round is, as numbers of the ring: the digits of how many training samples the update counts for, of a 1,
-and of the site's counts or sums; then the weights' changes.
+An input vector consists of integers modulo 2^32. Its header holds, as 16-bit digits, the update's weight in samples, a
+1 that counts the contributors, and the site's statistics. The quantized deltas follow. Jobs may run on any thread.
 """
 
 import logging
@@ -38,27 +38,27 @@ from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
 
 AT_ONCE = 64 * 1024
-"""Numbers at once: all streams' parts stay in the processor's cache."""
+"""Elements per chunk, small enough for the chunks of all mask streams to stay in the CPU cache."""
 MOST = "most_samples"
-"""The name of a fact in a model whose next round is summed. The model's digest covers it."""
+"""The model metadata key for the next round's maximum sample count. The model's digest covers it."""
 COARSEST = 1e-4
-"""The largest step to which a site lets its update be rounded: training moves a weight by about so much."""
+"""The coarsest quantization step that a site accepts. Training changes a weight by about this much."""
 _ORDERS = len(str(MOST_SAMPLES))
-"""A site tells only the order of magnitude of its number of training samples."""
+"""Size of the one-hot vector in which a site reports the order of magnitude of its sample count."""
 _SAMPLES, _ONE = 4, 1
-"""How many digits these two have at the beginning of a vector."""
+"""The number of digits in the first two fields of a vector."""
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class UnmaskedSum:
-    """What was in a sum.
+    """The result of unmasking a sum.
 
     Attributes:
-        digest: of the model made from the sum, durable here; of the base if the round made none.
-        samples: for how many training samples the updates count together.
-        judged: the metrics of the round's base; None if no site told any.
+        digest: the resulting model, stored durably; the base model if the round produces none.
+        samples: the total weight of the updates.
+        metrics: the metrics of the round's base model; None if no valid statistics were reported.
     """
 
     digest: Digest
@@ -67,33 +67,36 @@ class UnmaskedSum:
 
 
 class InvalidSumError(ApplianceError):
-    """What was opened can't be the sum of honest updates. All members find the same."""
+    """The unmasked sum cannot be a sum of honest updates. Every node reaches the same verdict.
+
+    The message can be committed to the log, as the reason why the round kept its base model.
+    """
 
 
 class SecAggJobs:
-    """Has no state but the node's disk."""
+    """Masks, sums and unmasks vectors. All state is on disk."""
 
     def __init__(
         self, models: ModelStore, updates: UpdateStore, spool: Callable[[], SpoolFile], suite: Suite = "rsa"
     ) -> None:
-        """``spool``: makes a file for a masked update."""
+        """``spool`` creates a temporary file for a masked update."""
         self._suite = suite
         self._models = models
         self._updates = updates
         self._spool = spool
 
     def mask(self, agreement: MaskAgreement, agenda: RoundPlan) -> memoryview | Absent:
-        """Return the finished update with its masks on, as the content of a file. ``Absent`` if the update is lost.
+        """Mask the pending update into a temporary file and return its content, or ``Absent`` if the update is lost.
 
         Raises:
-            ApplianceError: the update is of another round, or the base model is not here. OperatorError: another site
-                says that it has so many samples that rounding would leave nothing of the update.
+            ApplianceError: the update belongs to another round, or the base model is missing.
+            OperatorError: another site claims so many samples that quantization would erase this update.
         """
         record = self._updates.get()
         if isinstance(record, Absent):
             return record
         if (record.study, record.round, record.base) != (agenda.study.name, agenda.round, agenda.base):
-            raise ApplianceError("the finished update is of another round")
+            raise ApplianceError("the finished update belongs to another round")
         if agenda.kind == "train":
             self._check_scale(record, agenda, len(agreement.roster.members))
         masks, file = agreement.masks(), self._spool()
@@ -106,20 +109,20 @@ class SecAggJobs:
         step = Quantizer(sites, most).step(record.samples)
         if step > COARSEST:
             raise OperatorError(
-                f"this site takes no part in {agenda.study.name}: a site says that it has up to {most} training rows, "
-                f"and beside them the update from {record.samples} rows would be rounded to steps of {step:.1g}; if no "
-                "site has so many, stop the study, and start it again with aggregation.most_samples"
+                f"this site is not taking part in {agenda.study.name}: a site reports up to {most} training rows, "
+                f"so this update from {record.samples} rows would be quantized in steps of {step:.1g}; if no "
+                "site has that many, stop the study, and start it again with aggregation.most_samples"
             )
 
     def vector(self, record: PendingUpdate, agenda: RoundPlan, sites: int) -> Iterator[MaskedNumbers]:
-        """Yield an update's vector, part by part."""
+        """Yield an update's unmasked input vector, chunk by chunk."""
         base = self._models.need(agenda.base, "the base model")
         code = Quantizer(sites, most_samples_of(base))
         weight = coarse(record.samples) if agenda.kind != "train" else code.weight(record.samples)
         if agenda.kind == "describe":
             told = _order_of(weight) + record.counts
         else:
-            told = _untold(agenda).parsed(record.counts).encode()  # those of commit b76272b are shorter
+            told = _untold(agenda).parsed(record.counts).encode()  # re-encode: commit b76272b wrote a shorter format
         yield wide_integers.split(weight.to_bytes(2 * _SAMPLES, "little") + (1).to_bytes(2 * _ONE, "little") + told)
         if agenda.kind == "train":
             layout = network_in(base)
@@ -134,8 +137,8 @@ class SecAggJobs:
             if cut:
                 names = ", ".join(sorted(cut)[:3])
                 log.warning(
-                    "%s: %d numbers of the model (in %s) have moved by more than %g in one round, and the rest of "
-                    "their way is cut off; scale the inputs, or lower training.learning_rate",
+                    "%s: %d parameters of the model (in %s) changed by more than %g in one round, and were "
+                    "clipped; scale the inputs, or lower training.learning_rate",
                     agenda.study.name,
                     sum(cut.values()),
                     names,
@@ -144,7 +147,7 @@ class SecAggJobs:
                 )
 
     def seal_unlock(self, held: CohortSecrets, secret: bytes, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
-        """Seal this node's part in a committed sum to the leader, which answers under ``secret``."""
+        """Seal this node's seed and shares to the aggregator, which encrypts its reply under ``secret``."""
         content = encode(UnmaskShares(held.roster, held.lock, held.shares, secret))
         recipient = load_recipient(announcement.public_key, self._suite)
         padded = pad(padded_length(len(content)), content)
@@ -152,13 +155,13 @@ class SecAggJobs:
         return EnvelopeMessage(memoryview(envelope))
 
     def length(self, agenda: RoundPlan) -> int:
-        """Return how many bytes each masked update of a round has. Raises ApplianceError if the base is not here."""
+        """Return the size in bytes of a round's masked updates. Raises ApplianceError if the base is missing."""
         head = _SAMPLES + _ONE + _told_digits(agenda)
         weights = sum(map(count_of, network_in(self._models.view(agenda.base)))) if agenda.kind == "train" else 0
         return NUMBER_BYTES * (head + weights)
 
     def add(self, masked: Mapping[NodeName, memoryview]) -> Digest:
-        """Add masked updates, all of one length, and make the sum durable. Raises StateError."""
+        """Sum masked updates of equal length, and store the masked sum durably. Raises StateError."""
         vectors = [np.frombuffer(content, "<u4") for content in masked.values()]
         with self._models.arriving() as file:
             for part in parts(vectors[0].size, AT_ONCE):
@@ -169,15 +172,16 @@ class SecAggJobs:
             return file.keep()
 
     def open(self, locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
-        """Take the locks off a committed sum, calculate what follows from it, and make that durable.
+        """Remove the self-masks from a committed sum, and compute and durably store the resulting model.
 
-        Every member does this, and finds the same bytes.
+        Every node does this and gets bit-identical results.
 
         Raises:
-            SpoiltSumError: a member has masked something else than an update. ApplianceError: something is not here.
+            InvalidSumError: a member masked something other than a valid update.
+            ApplianceError: the sum or the base model is missing.
         """
         sites = len(locked.members)
-        content = self._models.need(locked.digest, "the locked sum")
+        content = self._models.need(locked.digest, "the masked sum")
         if len(content) != self.length(agenda):
             raise InvalidSumError("the sum has another length than its round's updates")
         total, masks = np.frombuffer(content, "<u4"), Masks(subtracted=locks)
@@ -202,13 +206,13 @@ class SecAggJobs:
 
 
 def most_samples_of(model: bytes | memoryview) -> int:
-    """Return the scale of the round that begins with this model: no site has more samples than this."""
+    """Read the maximum sample count, which sets the quantization scale of the round that starts from this model."""
     text = facts_of(model).get(MOST, "")
     return int(text) if text.isdecimal() and len(text) <= _ORDERS else MOST_SAMPLES
 
 
 class _Unmasked:
-    """The rest of a vector, read from its beginning to its end."""
+    """Reads and unmasks a vector sequentially."""
 
     def __init__(self, numbers: MaskedNumbers, masks: Masks) -> None:
         self._numbers = numbers
@@ -216,14 +220,14 @@ class _Unmasked:
         self._at = 0
 
     def next(self, count: int) -> MaskedNumbers:
-        """Return the next numbers, without their masks."""
+        """Return the next ``count`` elements, unmasked."""
         part = self._numbers[self._at : self._at + count]
         self._at += count
         return self._masks.over(part)
 
 
 def _mean(base: bytes, total: _Unmasked, code: Quantizer, samples: int) -> dict[str, Array]:
-    """Return the mean of the updates, each tensor in a row."""
+    """Return the weighted mean of the updates as flat tensors."""
     layout = network_in(base)
     before = in_memory(parse_model(base, layout))
     mean = {tensor.name: np.empty(count_of(tensor), np.float32) for tensor in layout}
@@ -237,7 +241,7 @@ def _mean(base: bytes, total: _Unmasked, code: Quantizer, samples: int) -> dict[
 
 
 def _described(base: bytes, told: MaskedNumbers, agenda: RoundPlan) -> bytes:
-    """Return the base with what the sites have told of their rows."""
+    """Return the base model with the results of a statistics round: column statistics and maximum sample count."""
     layout = network_in(base)
     arrays = parse_model(base, layout)
     if agenda.first.columns:
@@ -253,7 +257,7 @@ def _described(base: bytes, told: MaskedNumbers, agenda: RoundPlan) -> bytes:
 
 
 def _order_of(samples: int) -> bytes:
-    """Return digits with a 1 for the least power of ten that is not below ``samples``."""
+    """One-hot encode the exponent of the smallest power of ten that is at least ``samples``."""
     orders = np.zeros(_ORDERS, "<u2")
     orders[len(str(samples - 1)) if samples > 1 else 0] = 1
     return orders.tobytes()
@@ -273,4 +277,4 @@ def _judged(told: NDArray[Any], agenda: RoundPlan, sites: int) -> Metrics | None
     try:
         return Counts.summed(told, _untold(agenda), sites).metrics()
     except RemoteError:
-        return None  # some site tells nonsense of its rows; its update may be good all the same
+        return None  # a site reported invalid statistics, but its update may still be valid

@@ -1,7 +1,8 @@
-"""One node's part in a roster, until its update can be masked: pair keys, its lock's shares, and the others' shares.
+"""Key agreement, seed sharing and mask generation for one cohort (AdvertiseKeys and ShareKeys in Bonawitz et al.).
 
-Each holder asks each member with a ``AdvertiseKeys``. The answer, a ``SeedShare``, is all that the holder needs of that member.
-The roster's id is in every key, so members that were told different rosters share none.
+Each share holder sends ``AdvertiseKeys`` to each member, which replies with a ``SeedShare``. That reply is all that the
+holder needs from the member. Every derived key is bound to the cohort id, so nodes that were given different cohorts
+share no keys.
 """
 
 import hashlib
@@ -26,24 +27,21 @@ from appliance.common.random import RandomBytes
 from appliance.crypto.shamir import SECRET_BYTES, deal
 from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, SeedShare
 
-# Masks: endless streams of numbers that look random to everybody without the key (AES-256 in counter mode).
-
-
 MaskedNumbers = NDArray[np.uint32]
-"""In the ring of 2**32: sums wrap around."""
+"""A vector of integers modulo 2**32: addition wraps around."""
 NUMBER_BYTES = 4
 
 
 class Masks:
-    """Reads several streams side by side. A key may mask only one vector."""
+    """Pseudorandom mask streams (AES-256-CTR) that are applied together. A key must mask only one vector."""
 
     def __init__(self, added: Iterable[bytes] = (), subtracted: Iterable[bytes] = ()) -> None:
-        """Begin with these keys, of 32 bytes each."""
+        """Start one stream per 32-byte key."""
         self._added = [_stream(key) for key in added]
         self._subtracted = [_stream(key) for key in subtracted]
 
     def over(self, numbers: MaskedNumbers) -> MaskedNumbers:
-        """Return the next numbers of the vector with all masks on them."""
+        """Apply the masks to the next chunk of the vector, and return the result."""
         zeros = bytes(NUMBER_BYTES * numbers.size)
         masked = numbers.copy()
         for stream in self._added:
@@ -59,32 +57,32 @@ def _stream(key: bytes) -> CipherContext:
 
 CHECK_BYTES = 32
 _NONCE = bytes(12)
-"""One nonce for all keys, as each key seals only one share."""
+"""A fixed nonce is safe, because each key encrypts only one share."""
 
 _End = tuple[NodeName, bytes]
-"""A node and its X25519 key."""
+"""A node's name and X25519 public key."""
 
 
 class _Kem(NamedTuple):
-    """A secret that one node made for another one's ML-KEM key; and that key and its ciphertext, as both travelled."""
+    """An ML-KEM shared secret, and its transcript: the encapsulation key followed by the ciphertext."""
 
     secret: bytes
     seen: bytes
 
 
 def check_of(lock: bytes) -> bytes:
-    """Return the hash by which a lock can be recognised."""
+    """Return the hash commitment to a self-mask seed."""
     return hashlib.sha256(b"p2pfl-node/lock/1\0" + lock).digest()
 
 
 class MaskAgreement:
-    """Messages in, messages out; no I/O.
+    """One node's key agreement and seed sharing within a cohort. No I/O.
 
     Attributes:
-        roster: what this is about; ``id`` names it.
-        key: the message with which this node asks each member.
-        lock: this node's own; empty if its update is not to be summed.
-        held: for each member, ``check_of`` its lock, and a share of it.
+        cohort_id: the id of ``cohort``.
+        advertisement: this node's public keys, to be sent to each member.
+        seed: this node's self-mask seed; empty if the node is only a share holder.
+        shares: for each member, the commitment to its seed followed by this node's share of it.
     """
 
     def __init__(self, me: NodeName, roster: Cohort, threshold: int, random: RandomBytes) -> None:
@@ -110,26 +108,27 @@ class MaskAgreement:
 
     @property
     def missing(self) -> tuple[NodeName, ...]:
-        """The members from which this node still lacks a share."""
+        """The members whose shares have not arrived yet."""
         return tuple(member for member in self.roster.members if member not in self.held)
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node holds a share of each lock, and each member with which it shares a mask has its key."""
+        """Whether this node has a share of every seed and, if it is a member, has answered every other member."""
         return not self.missing and (not self.lock or self._is_used or self._others() <= self._sent.keys())
 
     def answer(self, peer: NodeName, key: AdvertiseKeys) -> SeedShare | None:
-        """Return the answer to a holder's key, the same each time; None if this node has no lock.
+        """Return a holder's encrypted share, the same on every retry. Return None if there is no share for this peer.
 
         Raises:
-            RemoteError: not a valid key, or the peer has sent another one before. No pair key may mask two updates.
+            RemoteError: the keys are invalid, or differ from those that the peer sent before. A pairwise key must never
+                mask two updates.
         """
         if peer not in self._dealt or peer == self._me:
             return None
         if peer in self._answers:
             known, answer = self._answers[peer]
             if known != key:
-                raise RemoteError("sum: another key for the same roster")
+                raise RemoteError("sum: different keys for the same cohort")
             return answer
         try:
             secret, sent = MLKEM768PublicKey.from_public_bytes(key.kem_key).encapsulate()
@@ -142,7 +141,7 @@ class MaskAgreement:
         return answer
 
     def take(self, member: NodeName, share: SeedShare) -> None:
-        """Take in a member's answer. Raises RemoteError if it can't be opened: both sides have different keys."""
+        """Decrypt and store a member's share. Raises RemoteError if the two sides derived different keys."""
         if member not in self.missing:
             return
         kem = _Kem(self._kem.decapsulate(share.kem), self.key.kem_key + share.kem)
@@ -150,13 +149,13 @@ class MaskAgreement:
         try:
             self.held[member] = AESGCM(share_key).decrypt(_NONCE, share.sealed, self.id)
         except InvalidTag:
-            raise RemoteError("sum: its share can't be opened") from None
+            raise RemoteError("sum: its share can't be decrypted") from None
         self._heard[member] = share.public_key, kem
 
     def masks(self) -> Masks:
-        """Return the masks for this node's update, once: nothing else may be masked with them."""
+        """Return the self-mask and the pairwise masks. Works only once, because masks must not be reused."""
         if not self.lock or not self.is_ready or self._is_used:
-            raise ValueError("there are no masks, or they are used")
+            raise ValueError("the masks are not ready, or have already been used")
         added, subtracted, me = [self.lock], [], (self._me, self._public)
         for peer in sorted(self._others()):
             public, received = self._heard[peer]
@@ -165,14 +164,14 @@ class MaskAgreement:
             else:
                 subtracted.append(self._derive(b"mask", (peer, public), me, received, self._sent[peer]))
         self._is_used = True
-        self._sent.clear()  # so the pair keys can't be made again
+        self._sent.clear()  # so that the pairwise keys cannot be derived again
         return Masks(added, subtracted)
 
     def _others(self) -> set[NodeName]:
         return set(self.roster.members) - {self._me}
 
     def _derive(self, label: bytes, first: _End, second: _End, *kems: _Kem) -> bytes:
-        """Return the key of two nodes for one purpose, from X25519 and ML-KEM; the first node's part comes first."""
+        """Derive a pairwise key for ``label`` from X25519 and ML-KEM. Both nodes must use the same argument order."""
         other = second[1] if first[0] == self._me else first[1]
         try:
             shared = self._private.exchange(X25519PublicKey.from_public_bytes(other))

@@ -1,4 +1,4 @@
-"""A site's side of a summed round, as its participant sees it: the update is finished, and then it is masked."""
+"""The participant's side of secure aggregation: reports a finished update and waits until it is acknowledged."""
 
 from dataclasses import dataclass
 
@@ -14,10 +14,10 @@ from appliance.rounds.timing import Backoff
 
 @dataclass(frozen=True, slots=True)
 class MaskedUpdateAccepted(SubmitterEvent):
-    """The leader has this node's masked update.
+    """The aggregator has acknowledged this node's masked update.
 
     Attributes:
-        key_id: of the leader's key at that time; after another election, the masking begins again.
+        key_id: the aggregator's key at that time. After a leader change, the update must be masked again.
     """
 
     round: Round
@@ -25,7 +25,7 @@ class MaskedUpdateAccepted(SubmitterEvent):
 
 
 class SecAggSubmitter:
-    """As ``Giving``."""
+    """The ``UpdateSubmitter`` of secure aggregation."""
 
     reads_bodies = False
 
@@ -34,22 +34,22 @@ class SecAggSubmitter:
         self._masked: MaskedUpdateAccepted | None = None
 
     def learn(self, _: Study) -> None:
-        """As ``Giving.learn``."""
+        """Do nothing: no study setting is needed."""
 
     def reset(self) -> None:
-        """As ``Giving.reset``."""
+        """Discard the acknowledgement."""
         self._masked = None
 
     def prepare(self, _: RoundAnnouncement, __: Monotonic) -> list[ParticipantAction]:
-        """As ``Giving.prepare``."""
+        """Do nothing: key agreement starts when the cohort is announced."""
         return []
 
     def needs_base(self, opening: RoundAnnouncement) -> bool:
-        """As ``Giving.needs_base``: the difference to the base is masked."""
+        """Return True for training rounds, in which the delta from the base model is masked."""
         return opening.kind == "train"
 
     def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
-        """As ``Giving.give``: the rest follows when the leader sends the roster."""
+        """Report that the update is ready. Masking starts when the aggregator announces the cohort."""
         opening = round_.opening
         if self._masked == MaskedUpdateAccepted(opening.round, opening.key_id):
             return SubmissionResult(ParticipantPhase.SUMMED)
@@ -61,15 +61,15 @@ class SecAggSubmitter:
         return SubmissionResult(ParticipantPhase.FINISHED)
 
     def take(self, event: SubmitterEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
-        """As ``Giving.take``."""
+        """Record the acknowledgement of the masked update."""
         if isinstance(event, MaskedUpdateAccepted):
             self._masked = event
         return []
 
     def waiting(self, step: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
-        """As ``Giving.waiting``."""
+        """Return the status text for a phase, and the round's deadline."""
         opening = round_.opening
         if step is ParticipantPhase.SUMMED:
-            return f"{step.value}: {opening.accepted} of {opening.expected} are there", round_.deadline
+            return f"{step.value}: {opening.accepted} of {opening.expected} received", round_.deadline
         text = still_training(opening.expected, opening.training, opening.kind)
         return f"round {opening.round}: {text}", round_.deadline

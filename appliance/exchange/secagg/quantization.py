@@ -1,4 +1,4 @@
-"""Updates as whole numbers that can be added: every site of a roster uses the same scale."""
+"""Fixed-point quantization of weighted deltas, with one scale for the whole cohort so that they can be summed."""
 
 from dataclasses import dataclass
 
@@ -9,41 +9,41 @@ from appliance.aggregation.count_rounding import coarse
 from appliance.exchange.secagg.masking import MaskedNumbers
 
 REACH = 8.0
-"""A weight moves no further than this in a round; what goes beyond is cut off."""
+"""Each parameter's change in one round is clipped to plus or minus this value."""
 _LARGEST = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Quantizer:
-    """The scale of a round.
+    """The quantization scale of one round.
 
     Attributes:
-        sites: how many updates are added. Their sum never leaves the ring.
-        most_samples: at least as many training samples as any site has; a site with more counts as if it had so many.
+        sites: the number of updates to be summed. The scale ensures that their sum cannot overflow.
+        max_samples: the maximum weight of an update. Larger sample counts are capped at this value.
     """
 
     sites: int
     most_samples: int
 
     def weight(self, samples: int) -> int:
-        """Return for how many training samples an update counts."""
+        """Return an update's weight: its sample count, rounded down and capped."""
         return min(coarse(samples), self.most_samples)
 
     def step(self, samples: int) -> float:
-        """Return the step to which the changes of a site with so many training samples are rounded."""
+        """Return the quantization step for a site with this many training samples."""
         return REACH / self._largest * (self.most_samples / self.weight(samples))
 
     def encode(self, update: NDArray[np.float32], base: NDArray[np.float32], samples: int) -> MaskedNumbers:
-        """Return how far an update is from its base, times its share of ``most_samples``."""
+        """Clip the delta from the base, multiply it by ``weight / max_samples``, and quantize it."""
         change = np.clip(update.astype(np.float64) - base, -REACH, REACH)
         change *= self._largest / REACH * (self.weight(samples) / self.most_samples)
         return np.rint(change).astype(np.int32).view(np.uint32)
 
     def mean(self, total: MaskedNumbers, samples: int) -> NDArray[np.float64]:
-        """Return how far the mean of the updates is from their base.
+        """Return the weighted mean of the deltas.
 
         Args:
-            total: the sum of what ``encode`` returned.
+            total: the sum of the results of ``quantize``.
             samples: the sum of the updates' weights.
         """
         scale = REACH * self.most_samples / (self._largest * samples)

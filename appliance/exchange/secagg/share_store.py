@@ -1,4 +1,4 @@
-"""What a member must not forget of locked sums: its locks, the shares that it holds, and which sum it has opened."""
+"""Durable state of secure aggregation: this node's seeds, the shares that it holds, and which sum it has unmasked."""
 
 import threading
 from pathlib import Path
@@ -13,15 +13,16 @@ from appliance.storage.checksummed import read_or, write_checked
 from appliance.storage.files import open_folder
 
 ATTEMPTS_KEPT = 8
-"""How many rosters of a round are kept. Only the last one can be committed, but a lying leader may name more."""
+"""Cohorts stored per round. Only the last can be committed, but a Byzantine leader may announce more."""
 
 
 class CohortSecrets(Struct, frozen=True):
-    """This node's part in one roster.
+    """This node's secrets for one cohort.
 
     Attributes:
-        lock: its own; empty if its update is not in the sum.
-        shares: of each member's lock, in the order of the roster.
+        roster: the cohort id.
+        lock: this node's self-mask seed; empty if its update is not in the sum.
+        shares: a share of each member's seed, in the order of the cohort's members.
     """
 
     roster: RosterId
@@ -31,7 +32,13 @@ class CohortSecrets(Struct, frozen=True):
 
 
 class _Kept(Struct, frozen=True, forbid_unknown_fields=True):
-    """``base``: of the sum that was opened."""
+    """The content of the file.
+
+    Attributes:
+        held: the secrets of recent cohorts.
+        opened: the round and cohort id of the last sum that this node helped to unmask.
+        base: the base model of that sum.
+    """
 
     held: tuple[CohortSecrets, ...] = ()
     opened: tuple[Round, RosterId] | None = None
@@ -42,9 +49,9 @@ _decoder = msgspec.msgpack.Decoder(_Kept)
 
 
 class ShareStore:
-    """One durable file, readable by its owner only, in a folder that is made if it is not there. Raises StateError.
+    """Stores the state in one file that only its owner can read, and creates the directory if necessary.
 
-    Safe to use from several threads.
+    Thread-safe. Raises StateError on disk errors.
     """
 
     _MAGIC = b"p2pfl-node locks 1\n"
@@ -56,16 +63,17 @@ class ShareStore:
         self._kept = read_or(_Kept(), self._path, self._MAGIC, _decoder.decode)
 
     def keep(self, held: CohortSecrets) -> None:
-        """Make this node's part in a roster durable. What it has of earlier rounds is forgotten."""
+        """Durably store a cohort's secrets, and discard those of other rounds."""
         with self._mutex:
             others = (each for each in self._kept.held if each.round == held.round and each.roster != held.roster)
             self._write(msgspec.structs.replace(self._kept, held=(*others, held)[-ATTEMPTS_KEPT:]))
 
     def claim(self, round_: Round, roster: RosterId, base: Digest) -> CohortSecrets | None:
-        """Return this node's part in a committed sum, after it is stored that this node helps to open that sum.
+        """Durably record that this node helps to unmask a committed sum, then return its secrets for that cohort.
 
-        None if it has none, or has helped to open another sum of this round, or has opened a later round's. After a
-        study is deleted, another one begins the same round, on another ``base``.
+        Return None if it has no secrets, or has already released those of another sum in this round or of a later
+        round. The same round with a different ``base`` is allowed: after a study is deleted, the next one reuses the
+        round number.
         """
         with self._mutex:
             held = next((each for each in self._kept.held if (each.round, each.roster) == (round_, roster)), None)

@@ -1,4 +1,4 @@
-"""Puts the locks of a committed sum together again, from what its holders send."""
+"""Reconstructs the self-mask seeds of a committed masked sum from Shamir shares."""
 
 import itertools
 from collections import Counter
@@ -11,14 +11,14 @@ from appliance.exchange.secagg.masking import CHECK_BYTES, check_of
 from appliance.protocol.secagg_messages import UnmaskShares
 
 _TRIES = 200
-"""How many sets of shares are tried for each lock, as some may be false; then more holders are waited for."""
+"""Subsets of shares to try per seed, since some shares may be invalid, before waiting for more holders."""
 
 
 class SeedRecovery:
-    """One committed sum on its way to being opened.
+    """Collects the holders' shares for one committed sum until all seeds are recovered.
 
     Attributes:
-        liars: holders whose shares were false.
+        faulty_holders: holders that sent invalid shares.
     """
 
     def __init__(self, locked: MaskedSum, threshold: int) -> None:
@@ -29,7 +29,7 @@ class SeedRecovery:
         self.liars: set[NodeName] = set()
 
     def take(self, holder: NodeName, unlock: UnmaskShares) -> None:
-        """Take in a holder's part; the first one counts."""
+        """Add a holder's shares. Only its first message is used."""
         if holder in self.locked.holders and holder not in self._unlocks:
             self._unlocks[holder] = unlock
             for place, member in enumerate(self.locked.members):
@@ -37,12 +37,12 @@ class SeedRecovery:
                     self._recover(place, member)
 
     def locks(self) -> Sequence[bytes] | None:
-        """Return all locks, in the order of the members; None while one is missing."""
+        """Return all seeds in the order of the members, or None while any is missing."""
         found = [self._locks.get(member) for member in self.locked.members]
         return None if None in found else [lock for lock in found if lock is not None]
 
     def _recover(self, place: int, member: NodeName) -> None:
-        """Find a member's lock: the member sends it, or enough others have shares of it."""
+        """Try to recover a member's seed, from the member's own message or from enough shares."""
         held = {
             self.locked.holders.index(holder) + 1: unlock.shares[place]
             for holder, unlock in self._unlocks.items()
@@ -50,13 +50,13 @@ class SeedRecovery:
         }
         own = self._unlocks.get(member)
         checks = Counter(share[:CHECK_BYTES] for share in held.values())
-        # One holder's word is not enough: a member could send another lock than the one in its masks.
+        # Require two holders to agree on the commitment: a member could send a seed other than the one it masked with.
         for check in (each for each, count in checks.items() if count >= min(2, len(self.locked.holders))):
             if own is not None and check_of(own.lock) == check:
                 self._locks[member] = own.lock
                 return
             shares = {x: share[CHECK_BYTES:] for x, share in held.items() if share[:CHECK_BYTES] == check}
-            # All at once first: a study that an earlier version has stored may have a sum that fewer holders can open.
+            # Try all shares first: a sum stored by an earlier version may have a lower threshold.
             some_of = itertools.chain([tuple(shares)], itertools.combinations(sorted(shares), self._threshold))
             for tried, some in enumerate(itertools.islice(some_of, _TRIES)):
                 chosen = {x: shares[x] for x in some}
