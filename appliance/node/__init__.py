@@ -1,1 +1,1 @@
-"""The composition root: one node, wired."""
+"""The node process: connects consensus, the mesh, the round logic and the trainer (the composition root)."""

@@ -1,4 +1,4 @@
-"""One node's decisions, pure: the studies and the two sides of a round, driven by what consensus says."""
+"""The node's sans-I/O core: drives the studies, the aggregator and the participant from consensus events."""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -35,14 +35,14 @@ from appliance.rounds.timing import TransferTimeEstimate
 
 _NO_LINEAGE = Lineage()
 
-_TOO_OLD = f"a later version than {__version__} wrote it: upgrade this node"
+_TOO_OLD = f"it was written by a version newer than {__version__}: upgrade this node"
 
 
 class NodeCore:
-    """What a node does on each event of consensus and of the mesh. Opens no socket, reads no clock, starts no thread.
+    """Turns consensus and mesh events into actions. Opens no socket, reads no clock and starts no thread.
 
-    The shell passes events in and carries the returned actions out in their order. Events of the aggregator's and of
-    the participant's own work go straight to ``aggregator`` and ``participant``.
+    The dispatcher feeds events in and executes the returned actions in order. Results of the aggregator's and the
+    participant's own jobs go directly to ``aggregator`` and ``participant``.
     """
 
     def __init__(
@@ -62,13 +62,13 @@ class NodeCore:
         accepts_all: bool = False,
         joins: bool = False,
     ) -> None:
-        """Begin as a follower with what the disk holds: the term, a kept update, the models whose bytes are there.
+        """Start as a follower from the persisted state: the term, the pending update and the stored models.
 
         Args:
-            model_bytes: length of the models that are there.
-            models: which ones stay on disk.
-            accepts_all: this site approves every study.
-            joins: this node is new in a cluster that is there already.
+            model_bytes: size of the stored models.
+            models: the retention policy for models on disk.
+            auto_approve: whether this site approves every study.
+            is_joining: whether this node is joining an existing cluster.
         """
         self.node = node
         self._rule = models
@@ -76,7 +76,7 @@ class NodeCore:
         self._stored = set(stored)
         self._undecided: dict[Digest, Term] = dict.fromkeys(stored, term)
         self.pinned: Counter[Digest] = Counter()
-        """Models that stay here though nothing committed names them yet; and how many studies will begin with each."""
+        """Reference counts of models kept for studies that are starting. No committed entry refers to them yet."""
         self.studies = Studies()
         self._turns = StudyScheduler(members)
         self._accepting = AutoApprover(node) if accepts_all else None
@@ -98,38 +98,38 @@ class NodeCore:
         self.term = term
         self.leader: NodeName | None = None
         self.leader_since = now
-        """Since when ``leader`` holds: how long it has led, or how long there has been none."""
+        """When ``leader`` last changed: the start of its leadership, or of the time without a leader."""
         self._rejected_round = -1
         self.advanced_at = now
         """When this node applied the latest model or masked sum."""
         self._resigning = False
         self.joins = joins
-        """This node waits to be let into the cluster for the first time."""
+        """Whether this node is waiting to be added to the cluster for the first time."""
         self.is_member = not joins
-        """Whether this node is a member, with a vote or about to get one."""
+        """Whether this node is a voter or a learner."""
         self.member_since = now
-        """When ``is_member`` changed last."""
+        """When ``is_member`` last changed."""
 
     @property
     def lineage(self) -> Lineage:
-        """The lineage of the study that trained last; an empty one before the first."""
+        """The lineage of the most recently trained study; empty before the first study."""
         return _NO_LINEAGE if self.studies.present is None else self.studies.present.lineage
 
     @property
     def present_study(self) -> Study | None:
-        """The study whose round is open, or else the one that trained last."""
+        """The study whose round is open, or else the most recently trained one."""
         opening = self.participant.opening
         found = self.studies.by_name.get(opening.study) if opening else self.studies.present
         return None if found is None else found.study
 
     @property
     def stored(self) -> frozenset[Digest]:
-        """The models whose bytes are durable on this node."""
+        """The digests of the models that are durably stored on this node."""
         return frozenset(self._stored)
 
     @property
     def is_leading(self) -> bool:
-        """Tell whether this node is the aggregator: leader, and its term's first entry is committed."""
+        """Whether this node is the aggregator: it is the leader, and the first entry of its term is committed."""
         return self.aggregator.phase is not AggregatorPhase.INACTIVE
 
     def needed_sites(self, study: StudyState) -> int:
@@ -137,13 +137,13 @@ class NodeCore:
         return self._turns.needed(study)
 
     def period_left_s(self, now: Monotonic) -> float | None:
-        """Return the seconds until this leader resigns; None on the others."""
+        """Return the seconds until this leader resigns; None if this node is not the leader."""
         return max(0.0, self.leader_since + self.period_s - now) if self.role is Role.LEADER else None
 
-    # --- events of consensus -----------------------------------------------------------------------------------------
+    # --- consensus events --------------------------------------------------------------------------------------------
 
     def role_changed(self, role: Role, term: Term, leader: NodeName | None, now: Monotonic) -> list[Action]:
-        """This node's role, its term, or the leader that it knows of has changed."""
+        """Handle a change of this node's role, its term or the known leader."""
         if (term, leader) == (self.term, self.leader) and role is self.role:
             return []
         actions: list[Action] = []
@@ -161,43 +161,43 @@ class NodeCore:
     def members_changed(
         self, voters: frozenset[NodeName], now: Monotonic, *, is_member: bool, liars: int = 0
     ) -> list[Action]:
-        """The cluster's members have changed.
+        """Handle a membership change.
 
         Args:
-            is_member: this node is one of them, and neither removed nor yet to join.
-            liars: how many of them may lie.
+            is_member: False if this node has been removed or has not joined yet.
+            max_faulty: the number of Byzantine nodes that the cluster tolerates.
         """
         self._turns.members = voters
         actions: list[Action] = list(self.aggregator.members_changed(voters, now, liars))
         if is_member is not self.is_member:
             self.is_member, self.member_since = is_member, now
             self.joins = False
-            # Nobody talks to a removed node any more: what the leader said last must not keep it waiting.
+            # A removed node receives no more messages, so it must stop waiting on the leader's last announcement.
             actions += self.participant.leader_changed(now)
         return actions
 
     def snapshot(self) -> bytes:
-        """Return the state that follows from the committed entries so far."""
+        """Serialize the state that results from all committed entries."""
         return self.studies.encode()
 
     def restore(self, state: bytes, now: Monotonic) -> list[Action]:
-        """Take in what ``snapshot`` returned, here or on the leader, in place of all committed entries so far."""
+        """Replace the state with a result of ``snapshot``, taken on this node or on the leader."""
         try:
             self.studies = Studies.decode(state)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise StateError(f"the snapshot of consensus can't be read here ({error}); {_TOO_OLD}") from None
+            raise StateError(f"can't read the consensus snapshot ({error}); {_TOO_OLD}") from None
         models = [model for found in self.studies.by_name.values() for model in found.lineage.entries]
         self._decided(max((model.term for model in models), default=0), {model.digest for model in models})
-        # The model of the kept update's round matters: its ``key_id`` shows whether the update counted.
+        # Replay the model of the pending update's round: its ``key_id`` shows whether the update was included.
         update = self.participant.kept
         kept = [model for model in models if update is not None and model.round == update.round]
         actions = [action for model in kept for action in self.participant.committed(model, now)]
-        # The newest round may be that of a study that was deleted.
+        # The latest round may belong to a deleted study.
         actions += self.participant.round_over(self.studies.next_round - 1, b"", now)
         return [*actions, self._remove_old_models()]
 
     def entries_committed(self, entries: Sequence[Entry], now: Monotonic) -> list[Action]:
-        """Consensus committed these entries, in this order."""
+        """Apply committed entries in log order."""
         actions: list[Action] = []
         before, studies = self.lineage.head, set(self.studies.by_name)
         for entry in entries:
@@ -210,7 +210,8 @@ class NodeCore:
                 actions += self.aggregator.lead(self.term, self._agenda(now), now)
                 if self._resigning:
                     actions += self.aggregator.hand_over(now)
-        # Only now: a later entry may need a model that an earlier one had deleted. After a restart, both come at once.
+        # Prune after the whole batch: a later entry may need a model that an earlier one made obsolete. After a
+        # restart, both arrive in the same batch.
         if self.lineage.head is not before or studies - self.studies.by_name.keys():
             actions.append(self._remove_old_models())
         return [*actions, *self._turn(now)]
@@ -226,17 +227,20 @@ class NodeCore:
             return [] if found is None else self._changed(found, now)
         model, is_ours = found, self.is_leading and entry.term == self.term
         if not (self.studies.lock(model) if isinstance(model, MaskedSum) else self.studies.add(model)):
-            note = f"what the leader of term {model.term} proposed for round {model.round} does not follow: left out"
-            # This leader works on that model's study, which was deleted meanwhile.
+            note = (
+                f"ignoring the entry for round {model.round} from term {model.term}: "
+                "it does not extend the study's lineage"
+            )
+            # If this leader proposed it for a round that is still to come, its study was deleted in the meantime.
             if not is_ours or model.round < self.studies.next_round:
                 return [LogMessage("info", note)]
             turned = self.aggregator.turn_to(self._agenda(now), now)
             return [LogMessage("info", note), *turned, self._remove_old_models()]
         self.advanced_at = now
-        if isinstance(model, MaskedSum):  # from now on, it alone may be opened
+        if isinstance(model, MaskedSum):  # once it is committed, no other sum may be unmasked
             self._undecided.pop(model.digest, None)
             return list(self.aggregator.locked(self._agenda(now), now))
-        # A leader proposes one model at a time: once one is committed, its others so far never will be.
+        # A leader proposes one model at a time: once one is committed, its earlier proposals never will be.
         self._decided(entry.term + 1 if is_ours else entry.term, {model.digest})
         return [*self.aggregator.committed(model, self._agenda(now), now), *self.participant.committed(model, now)]
 
@@ -244,74 +248,72 @@ class NodeCore:
         try:
             return self.studies.read(entry.data)
         except RemoteError as error:
-            # To leave out what others may be able to read would fork the lineage (invariant 2).
-            raise StateError(
-                f"entry {entry.index} of the consensus log can't be read here ({error}); {_TOO_OLD}"
-            ) from None
+            # Skipping an entry that other nodes may be able to decode would fork the lineage (invariant 2).
+            raise StateError(f"can't read entry {entry.index} of the consensus log ({error}); {_TOO_OLD}") from None
 
     def on_own_proposal_rejected(self, reason: str, now: Monotonic) -> list[Action]:
-        """This leader's model or sum is invalid by now, for example because its study is being deleted."""
+        """Abandon this leader's model or masked sum, which has become invalid (say, its study is being deleted)."""
         if self.aggregator.phase is not AggregatorPhase.COMMITTING:
             return []
         is_repeated, self._rejected_round = self._rejected_round == self.studies.next_round, self.studies.next_round
-        text = f"the result of round {self.studies.next_round} is not proposed: {reason}"
+        text = f"not proposing the result of round {self.studies.next_round}: {reason}"
         note = LogMessage("warning" if is_repeated else "info", text)
         return [note, *self.aggregator.turn_to(self._agenda(now), now), self._remove_old_models()]
 
     def _changed(self, entry: CommittedChange, now: Monotonic) -> list[Action]:
-        """A study was started, approved, paused and so on; or that is refused, or was done before."""
+        """Apply a change such as starting, approving or pausing a study. Rejected and duplicate changes do nothing."""
         if not self.studies.apply(entry):
             return []
         self._admit()
-        # Without a leader, the entry comes from this node's own log after a restart: no news.
+        # Without a leader, the entry is being replayed from the local log after a restart, so log it at debug level.
         return [LogMessage("info" if self.leader else "debug", told(entry), entry.at), *self.participant.tick(now)]
 
     def _admit(self) -> None:
-        """Let this site take part in the study whose round is open, or keep it out."""
+        """Update whether this site is excluded from the study whose round is open."""
         opening = self.participant.opening
         if opening is not None:
             self.participant.exclude(self.studies.keeps_out(opening.study, self.node))
 
     def _agenda(self, now: Monotonic) -> RoundPlan | None:
-        """Return what this node works on next, if it leads."""
+        """Return the plan of the next round that this node would run as the aggregator."""
         return self._turns.agenda(self.studies, self.aggregator.agenda, now)
 
     def _turn(self, now: Monotonic) -> list[Action]:
-        """On the leader: turn to the study whose turn it is."""
+        """On the leader: switch to the study that the scheduler selects."""
         if not self.is_leading or not self.aggregator.may_turn:
             return []
         present = self.aggregator.agenda
         actions: list[Action] = []
         if present is not None and (why := self.aggregator.stuck(now)):
             self._turns.put_off(present.study.name, now)
-            text = f"the study {present.study.name} can't go on, so the next one takes its turn: {why}"
+            text = f"study {present.study.name} is blocked, switching to the next study: {why}"
             actions.append(LogMessage("warning", text))
         agenda = self._agenda(now)
         return [] if agenda == present else [*actions, *self.aggregator.turn_to(agenda, now)]
 
     def trainer_changed(self, standing: TrainerStatus, now: Monotonic) -> list[Action]:
-        """This site's trainer has come or gone, or trains something else than before."""
+        """Handle a change in the availability of this site's trainer or of its task."""
         return list(self.participant.trainer_changed(standing.missing, now))
 
     def _decided(self, term: Term, committed: Collection[Digest]) -> None:
-        """Entries up to one of ``term`` are committed: what may yet be committed is of that term, or later.
+        """Stop tracking models that are committed, or were stored before ``term`` and so never will be.
 
         A model stored in term T is proposed in term T. Once an entry of a later term is committed, an entry of T that
-        is not before it never will be (Raft, section 5.4: terms in a log never fall), so the model is decided.
+        does not precede it can never be committed (Raft, section 5.4: terms in a log never decrease).
         """
         self._undecided = {d: t for d, t in self._undecided.items() if t >= term and d not in committed}
 
     def _remove_old_models(self) -> RemoveModels:
-        """Say which models may go: all but those to be kept, and the proposed models that may yet be committed."""
+        """Remove all models except those still needed or retained, and proposals that may yet be committed."""
         wanted = self.studies.kept(self._rule).union(self._undecided, self.pinned, self.aggregator.needs)
         old = frozenset(self._stored) - wanted
         self.models_dropped(old)
         return RemoveModels(old)
 
-    # --- events of the mesh and of the operator -----------------------------------------------------------------------
+    # --- mesh and operator events ------------------------------------------------------------------------------------
 
     def leader_said(self, statement: LeaderStatement, now: Monotonic, *, with_body: bool) -> list[Action]:
-        """A statement with a valid signature came. Only what the leader of the present term says is followed."""
+        """Handle a statement with a verified signature. Ignore it unless it is from the current term's leader."""
         if (statement.leader, statement.term) != (self.leader, self.term):
             return []
         if isinstance(statement, LeaderKeyAnnouncement):
@@ -319,7 +321,7 @@ class NodeCore:
         if isinstance(statement, RoundAnnouncement):
             return self._opened(statement, now)
         if isinstance(statement, Cohort):
-            return []  # the exchange looks at it
+            return []  # handled by the secure aggregation handler
         if statement.leader == self.node:
             return []
         return self._promise(self.participant.proposed(statement, now, with_body=with_body))
@@ -327,16 +329,16 @@ class NodeCore:
     def _opened(self, opening: RoundAnnouncement, now: Monotonic) -> list[Action]:
         found = self.studies.by_name.get(opening.study)
         if found is None:
-            return []  # consensus has yet to tell of this study; the leader says the round again each second
+            return []  # the study is not committed here yet; the leader repeats the announcement every second
         if (opening.sealed is None) != (found.study.privacy.exchange == "sum"):
-            raise RemoteError(f"round: its updates are not to come together as the study {opening.study} says")
+            raise RemoteError(f"round: the announced exchange does not match that of study {opening.study}")
         self.participant.learn(found.study)
         self.transfer.learn(found.first.model_bytes)
         self.participant.exclude(self.studies.keeps_out(opening.study, self.node))
         return list(self.participant.opened(opening, now))
 
     def problem_with(self, roster: Cohort) -> str | None:
-        """Return why a roster is not valid; None if it is; empty if it can't tell yet."""
+        """Return the reason why a cohort is invalid, None if it is valid, or "" if this node can't tell yet."""
         if roster.study not in self.studies.by_name or roster.round > self.studies.next_round:
             return ""
         voters, liars = frozenset(self._turns.members), self.aggregator.electorate.liars
@@ -344,7 +346,7 @@ class NodeCore:
         return next(problems_with(roster, here), None)
 
     def model_stored(self, digest: Digest, now: Monotonic) -> list[Action]:
-        """A model's bytes are durable on this node."""
+        """Record that a model is durably stored on this node."""
         if digest not in self._stored:
             self._stored.add(digest)
             if digest not in self.studies.kept(self._rule):
@@ -355,9 +357,9 @@ class NodeCore:
         ]
 
     def _promise(self, actions: Sequence[Action]) -> list[Action]:
-        """Keep each model that this node reports as stored until it is decided, even if it was here long before.
+        """Retain each model that this node acknowledges until its proposal is decided, even an old model.
 
-        Else entries that this node has yet to hear of might make a rollback's model too old to keep.
+        Otherwise, entries that this node has not applied yet could cause a rollback target to be pruned.
         """
         for action in actions:
             if isinstance(action, SendToLeader) and isinstance(action.message, ModelStoredAck):
@@ -365,13 +367,13 @@ class NodeCore:
         return list(actions)
 
     def models_dropped(self, digests: frozenset[Digest]) -> None:
-        """Models are no longer on disk: too old, or found damaged."""
+        """Record that models were removed from disk, because they were pruned or corrupt."""
         self._stored -= digests
         self._undecided = {digest: term for digest, term in self._undecided.items() if digest not in digests}
         self.aggregator.models_dropped(digests)
 
     def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
-        """Return the best model if the head, which was judged just now, is too much worse."""
+        """Return the best model as a rollback target if the just evaluated head is worse than the study allows."""
         agenda = self.aggregator.agenda
         found = None if agenda is None else self.studies.by_name.get(agenda.study.name)
         best = None if found is None else found.lineage.best
@@ -381,9 +383,9 @@ class NodeCore:
         return RollbackTarget(best[0], why) if why else None
 
     def _way_on(self, able: Collection[NodeName]) -> RollbackTarget | None:
-        """Return the newest model on which these sites may train alone, if they may not on the study's newest one.
+        """Return the newest model that the available sites may train on, if missing sites rule out the head.
 
-        Two sums on one model, with and without a site, would tell what this site counts.
+        Two sums on the same base model, with and without a site, would reveal that site's contribution.
         """
         agenda = self.aggregator.agenda
         missing = set() if agenda is None else set(agenda.sites or ()) - set(able)
@@ -398,35 +400,35 @@ class NodeCore:
         return None
 
     def roll_back(self, version: Version, now: Monotonic, request: RequestId | None = None) -> list[Action]:
-        """An operator asks that an earlier model become the head again. Raises OperatorError."""
+        """Start a rollback that an operator requested. Raises OperatorError."""
         return list(self.aggregator.roll_back(self.rollback_target(version), now, request))
 
     def rollback_target(self, version: Version) -> GlobalModel:
-        """Return the entry of a version. Raises OperatorError if this leader can't roll back to it."""
+        """Return the model of a version. Raises OperatorError if this leader can't roll back to it."""
         target, head = self.lineage.at(version), self.lineage.head
         if target is None or head is None:
             raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
         if target.digest == head.digest:
-            raise OperatorError(f"version {head.version}, the newest, has the bytes of version {version} already")
+            raise OperatorError(f"the latest version, {head.version}, is already identical to version {version}")
         if target.digest not in self._stored:
-            raise OperatorError(f"the bytes of version {version} are not on this node; see p2pfl-node model list")
+            raise OperatorError(f"version {version} is not stored on this node; see p2pfl-node model list")
         if not self.is_leading or self._resigning:
-            raise OperatorError("leadership is moving just now; try again in some seconds")
+            raise OperatorError("a leadership transfer is in progress; retry in a few seconds")
         if self.aggregator.agenda is None or self.aggregator.agenda.study.name != head.study:
-            raise OperatorError(f"the study {head.study} does not train now; see p2pfl-node study list")
+            raise OperatorError(f"study {head.study} is not training; see p2pfl-node study list")
         if self.aggregator.rollback is not None:
-            raise OperatorError(f"a rollback to version {self.aggregator.rollback.model.version} is under way")
+            raise OperatorError(f"a rollback to version {self.aggregator.rollback.model.version} is in progress")
         return target
 
     def resign(self, now: Monotonic) -> list[Action]:
-        """Hand over as soon as nothing is half done: the period is over, an operator asked, or the node stops."""
+        """Transfer leadership at the next safe point: the period ended, an operator asked, or the node is stopping."""
         if self._resigning or self.role is not Role.LEADER:
             return []
         self._resigning = True
-        return list(self.aggregator.hand_over(now)) if self.is_leading else []  # else after its first entry
+        return list(self.aggregator.hand_over(now)) if self.is_leading else []  # else once its first entry commits
 
     def hand_over_declined(self, now: Monotonic) -> list[Action]:
-        """Consensus has nobody to hand over to: lead for another period."""
+        """Lead for another period, because consensus found no node to transfer leadership to."""
         if not self.is_leading:
             return []
         self._resigning = False
@@ -434,7 +436,7 @@ class NodeCore:
         return list(self.aggregator.hand_over_declined(now))
 
     def tick(self, now: Monotonic) -> list[Action]:
-        """Time has passed."""
+        """Run the timers: leader rotation, auto-approval, prefetching, scheduling and both round roles."""
         actions: list[Action] = []
         if self.period_left_s(now) == 0.0:
             actions += self.resign(now)
@@ -444,9 +446,9 @@ class NodeCore:
         return [*actions, *self._turn(now), *self.aggregator.tick(now), *self.participant.tick(now)]
 
     def _look_ahead(self, now: Monotonic) -> list[Action]:
-        """Get the first models of the studies to come.
+        """Prefetch the initial models of upcoming studies.
 
-        The leader asks the sites that started them, and the others ask the leader.
+        The leader requests each from the site that started the study; followers request it from the leader.
         """
         is_reachable = self.participant.announcement is not None and self.is_member
         if not is_reachable or not self._ahead.is_due(self.studies.next_round, now):

@@ -1,4 +1,4 @@
-"""This node's identity, and the authorities that it trusts: both may change while it runs."""
+"""The node's certificate, trusted CAs and CRLs, all of which can be replaced at run time."""
 
 import logging
 import os
@@ -15,7 +15,7 @@ from appliance.protocol.messages import Revocations
 
 LOOK_EVERY_S = 2.0
 SAY_EVERY_S = 60.0
-REVOKED = "it is revoked, so all other nodes refuse this one; have a new one issued: p2pfl-node pki renew"
+REVOKED = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
 WARN_DAYS = 30.0
 WARN_EVERY_S = 86_400.0
 
@@ -25,15 +25,15 @@ _Seen = tuple[tuple[int, int, int], ...]
 
 
 class Credentials:
-    """The node's identity and the authorities' newest revocation lists, each replaced when a better one comes.
+    """The node's identity and the latest CRL of each CA.
 
-    The identity's files are checked every two seconds. A valid pair replaces the former one for new connections; open
-    ones go on. Half of a pair, which is there while somebody copies, changes nothing.
+    The identity files are polled every two seconds. A valid certificate and key pair replaces the previous one for new
+    connections; open connections continue. A mismatched pair, as seen while the files are being copied, is not used.
 
     Args:
-        identity: as it was loaded from the files at the start.
-        store: where the newest revocation lists are kept, as TLS reads them: together with the authorities.
-        changed: called after each change.
+        identity: the identity that was loaded from the files at startup.
+        store: the file that holds the latest CRLs together with the CA certificates, as TLS reads them.
+        on_change: called after each change.
     """
 
     def __init__(
@@ -57,8 +57,9 @@ class Credentials:
         self._say_if_revoked()
 
     def tick(self, now: Monotonic) -> bool:
-        """Time has passed: check the files, and warn of a certificate that expires soon. Return whether it is time to
-        send the revocation list again, for peers that were down.
+        """Poll the identity files and warn of certificates that expire soon.
+
+        Return whether the CRLs are due to be broadcast again, for peers that were down.
         """
         if now >= self._next_look:
             self._next_look = Monotonic(now + LOOK_EVERY_S)
@@ -72,17 +73,18 @@ class Credentials:
         return True
 
     def take_list(self, content: bytes) -> bool:
-        """Take in a revocation list, of a peer or an operator; tell whether it is newer than what is known.
+        """Install a CRL from a peer or an operator; return whether it is newer than the known one.
 
         Raises:
-            RemoteError: none of the authorities has signed it. StateError: the disk can't take it.
+            RemoteError: no trusted CA signed it.
+            StateError: it can't be written to disk.
         """
         found = self.trust.newer(content)
         if found == self.trust:
             return False
         self._use(self.identity, found)
         self._say_if_revoked()
-        log.info("a newer revocation list is in force: %d certificates don't count", len(found.revoked))
+        log.info("installed a newer revocation list: %d certificates are revoked", len(found.revoked))
         self._changed()
         return True
 
@@ -92,14 +94,14 @@ class Credentials:
         try:
             return trust.merged(TrustStore.read(self._store))
         except OperatorError:
-            raise OperatorError(f"{self._store}: is damaged; remove it, the peers send its lists again") from None
+            raise OperatorError(f"{self._store}: is corrupt; remove it, peers will resend the CRLs") from None
 
     def revocations(self) -> list[Revocations]:
-        """Return what the peers must know: the lists that revoke something."""
+        """Return the non-empty CRLs, as messages for the peers."""
         return [Revocations(each.der) for each in self.trust.lists if each.serials]
 
     def _use(self, identity: NodeIdentity, trust: TrustStore) -> None:
-        """Put both in force, or neither: a list that can't be stored is not known, and is taken when it comes again."""
+        """Activate both or neither. A CRL that can't be stored stays unknown, so it is accepted when it is resent."""
         identity.rely_on(trust, self._store)
         self.identity, self.trust = identity, trust
 
@@ -110,7 +112,7 @@ class Credentials:
     # --- files -------------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Load changed files once they are the same in two checks."""
+        """Reload changed files once two consecutive polls find them identical."""
         seen = self._fingerprint()
         stands_still, self._before = seen == self._before, seen
         if not stands_still or seen == (self._refused or self._taken):
@@ -118,7 +120,7 @@ class Credentials:
         try:
             identity = NodeIdentity.load(self._files, self.identity.node)
             self._use(identity, identity.trust.merged(self.trust))
-        except StateError as error:  # it is tried again with the next look
+        except StateError as error:  # retried at the next poll
             self._errands.failed("state", error)
             return
         except OperatorError as error:
@@ -127,7 +129,7 @@ class Credentials:
             return
         self._taken, self._refused = seen, ()
         self._errands.mended("certificate")
-        log.info("the certificate is renewed: valid until %s", f"{identity.expires_at:%Y-%m-%d}")
+        log.info("certificate renewed: valid until %s", f"{identity.expires_at:%Y-%m-%d}")
         self._say_if_revoked()
         self._warn()
         self._changed()

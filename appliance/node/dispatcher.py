@@ -1,4 +1,4 @@
-"""Drives a node: events of the shells into the core, and the core's actions out to the shells, in their order."""
+"""Routes events from consensus and the mesh to the core, and the core's actions, in order, to the handlers."""
 
 import functools
 import logging
@@ -77,17 +77,26 @@ from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry
 from appliance.raft.ready import CertifiedEntries, Role
-from appliance.rounds import actions as do
+from appliance.rounds.actions import (
+    Action,
+    Aggregate,
+    ExchangeAction,
+    FetchModel,
+    LogMessage,
+    ParticipatingAction,
+    RemoveModels,
+    SubmitRequest,
+)
 from appliance.rounds.participant_state import TrainerStatus
 
 RESIGN_EVERY_S = 300.0
-"""How often a leader resigns because the same peer asks."""
+"""Minimum time between two resignations requested by the same peer."""
 
 log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """One node at work. Its methods run on the event loop; slow work goes to the two threads, small work to others."""
+    """Connects the core to its handlers. Runs on the event loop; blocking jobs go to the workers or the thread pool."""
 
     def __init__(
         self,
@@ -130,12 +139,12 @@ class Dispatcher:
         )
         self.history = History()
         self._standing = TrainerStatus()
-        self._check_hours()  # before anything else can begin a training
+        self._check_hours()  # before any event can start training
 
     # --- events ------------------------------------------------------------------------------------------------------
 
     def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
-        """Consensus: role, term or known leader has changed."""
+        """Consensus callback: the role, the term or the known leader has changed."""
         at = self._shells.wall().timestamp()
         if (term, leader) != (self._core.term, self._core.leader) and leader is not None:
             line = self._succession.line(term, leader, self._now())
@@ -148,13 +157,13 @@ class Dispatcher:
             self._leading.end()
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
-        """Consensus: entries are committed."""
+        """Consensus callback: apply committed entries."""
         before = self._core.lineage.head
         actions = self._core.entries_committed(entries, self._now())
         head = self._core.lineage.head
         if head is not None and head is not before:
             self._participating.lineage_went_on()
-            self._errands.mended("aggregation")  # whatever kept a round from ending is over, whichever node led
+            self._errands.mended("aggregation")  # a round has completed, under whichever leader
             say_committed(self._core.lineage)
         self._shells.mesh.level = self._core.studies.protocol
         self.upgrade.found()
@@ -162,53 +171,53 @@ class Dispatcher:
         self._advance_sums()
 
     def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        """Consensus: here is the evidence of what was committed. It is kept for auditors."""
+        """Consensus callback: store committed entries and their certificate as audit evidence."""
         self._shells.evidence.add(stretch, roll)
         self._errands.aside(self._shells.evidence.write, ignore)
 
     def on_contradiction(self, found: Equivocation) -> None:
-        """Consensus: members have signed two things that can't both be honest. These are kept, too."""
+        """Consensus callback: store two conflicting signed statements as evidence of equivocation."""
         self._shells.evidence.accuse(found.first, found.second)
         self._errands.aside(self._shells.evidence.write, ignore)
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:
-        """Consensus: these nodes belong to the cluster now."""
+        """Consensus callback: the membership has changed."""
         self.history.members(members.keys(), self._shells.wall().timestamp())
         self._shells.mesh.set_members(members)
         self._shells.verifier.set_members(members)
-        # A learner counts for nothing in a round: it may not even run.
+        # Learners do not count in rounds: they may not even be running.
         membership = self._shells.consensus.status().membership
         voters = frozenset(membership.voters) & members.keys()
         was_member, is_member = self._core.is_member, belongs(self._core.node, members, membership)
         self._do(self._core.members_changed(voters, self._now(), is_member=is_member, liars=membership.liars))
         if was_member and not is_member:
-            log.warning("this node was removed from the cluster: stop it, or have it added again")
+            log.warning("this node was removed from the cluster: stop it, or add it again")
         elif is_member and not was_member:
-            log.info("this node is let into the cluster")
+            log.info("this node has joined the cluster")
 
     def snapshot(self) -> bytes:
-        """Consensus: return the state that follows from the committed entries so far."""
+        """Consensus callback: serialize the state that results from all committed entries."""
         return self._core.snapshot()
 
     def restore(self, state: bytes) -> None:
-        """Consensus: a snapshot stands for all that was committed so far."""
+        """Consensus callback: replace the state with a snapshot."""
         self._do(self._core.restore(state, self._now()))
         self._shells.mesh.level = self._core.studies.protocol
         head = self._core.lineage.head
         if head is not None:
             self._participating.lineage_went_on()
-            log.info("a snapshot brings the lineage to round %d, version %d", head.round, head.version)
+            log.info("restored a snapshot at round %d, version %d", head.round, head.version)
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
-        """Consensus: this node lacks entries that the leader no longer has."""
-        log.info("asking %s for a snapshot of consensus: this node is far behind", ", ".join(nodes))
+        """Consensus callback: request a snapshot, because the leader has compacted entries that this node lacks."""
+        log.info("requesting a consensus snapshot from %s: this node is far behind", ", ".join(nodes))
         for node in nodes:
             self._shells.mesh.send(node, SnapshotRequest(self._core.term))
 
     def wants(self, _: NodeName, label: MessageHeaders) -> str | None:
-        """The mesh: return why a message with this label is of no use here; None if it may be.
+        """Mesh callback: return a reason to skip a message, based on its headers, or None to receive it.
 
-        So envelopes for others, and statements of other terms, cost neither memory nor decryption.
+        Envelopes for other nodes and statements from other terms are thus neither buffered nor decrypted.
         """
         if label.key_id is not None:
             is_for_leader = label.type == wire_tag(RelayedEnvelope) and label.key_id == self._outbound.leader_key_id
@@ -223,13 +232,13 @@ class Dispatcher:
         return key_id == self._core.aggregator.key_id or self._participating.awaits(key_id)
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:
-        """The mesh: a message came from an authenticated peer.
+        """Mesh callback: handle a message from an authenticated peer.
 
         Raises:
-            RemoteError: it breaks the protocol; the mesh refuses it and logs that once.
+            RemoteError: the message violates the protocol. The mesh rejects it and logs that once.
         """
         if not isinstance(message, ShutdownNotice):
-            self._core.aggregator.electorate.left_because.pop(peer, None)  # back so soon that nobody missed it
+            self._core.aggregator.electorate.left_because.pop(peer, None)  # it may be back before it was seen as down
         match message:
             case SignedStatement():
                 _, statement = self._shells.verifier.verify(message)
@@ -257,7 +266,7 @@ class Dispatcher:
                 self._on_exchange(peer, message)
 
     def _on_exchange(self, peer: NodeName, message: ExchangeMessage) -> None:
-        """What a peer says belongs to one exchange alone."""
+        """Route a message that is specific to the sealed exchange or to secure aggregation."""
         match message:
             case TokenRequest():
                 self._sealed_leading.take(peer, message)
@@ -273,15 +282,15 @@ class Dispatcher:
                 assert_never(message)
 
     def _resign_for(self, peer: NodeName, term: Term) -> None:
-        """A peer asks this node to resign. A peer that could ask each leader again and again would end all rounds."""
+        """Resign at a peer's request. Rate-limited, or a peer could block all rounds by asking every leader."""
         if term != self._core.term or not self._core.is_leading:
             return
         if self._resigned_for.allows(peer, self._now()):
-            log.info("%s asks this node to resign", peer, extra={"peer": peer})
+            log.info("%s asked this node to resign", peer, extra={"peer": peer})
             self.resign()
         else:
-            reason = f"it asked within the last {RESIGN_EVERY_S / 60:g} minutes; p2pfl-node resign works on this node"
-            self._errands.refused(f"another request of {peer} to resign", reason)
+            reason = f"it already asked in the last {RESIGN_EVERY_S / 60:g} minutes; run p2pfl-node resign on this node"
+            self._errands.refused(f"a repeated resign request from {peer}", reason)
 
     def _take_news(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:
         if isinstance(message, NodeReport):
@@ -289,7 +298,7 @@ class Dispatcher:
             return
         if isinstance(message, ShutdownNotice):
             self._core.aggregator.electorate.left_because[peer] = message.reason
-            log.info("%s ends: %s", peer, REASONS[message.reason], extra={"peer": peer})
+            log.info("%s is shutting down: %s", peer, REASONS[message.reason], extra={"peer": peer})
             return
         try:
             self._shells.credentials.take_list(message.content)
@@ -306,7 +315,7 @@ class Dispatcher:
                 self._shells.consensus.install(peer, message.snapshot)
 
     def tick(self) -> None:
-        """Time has passed; also takes in which peers are live."""
+        """Run the periodic work of the core and the handlers, and refresh the set of live peers."""
         now, live = self._now(), self._shells.consensus.live_peers()
         if self._shells.credentials.tick(now):
             for news in self._shells.credentials.revocations():
@@ -323,7 +332,7 @@ class Dispatcher:
         self._advance_sums()
 
     def _on_opened(self, peer: NodeName, content: ForAnExchange) -> None:
-        """An envelope to this leader held a message for an exchange."""
+        """Route the decrypted content of an envelope to the handler of its exchange."""
         if isinstance(content, UnmaskShares):
             self._adding.unlocked(peer, content)
         else:
@@ -338,7 +347,7 @@ class Dispatcher:
         self._do(self._core.participant.hours_changed(self._shells.hours.closed(now), now))
 
     def _check_trainer(self) -> None:
-        """Check whether this site's trainer is there, and which problem it reports."""
+        """Track the availability of this site's trainer and the faults that it reports."""
         work, standing = self._shells.participant_work, self._shells.trainer.standing()
         if work.assignment is not None and work.assignment.problem:
             self._errands.failed("checkpoint", OperatorError(work.assignment.problem))
@@ -356,26 +365,26 @@ class Dispatcher:
             work.give_up()
 
     def model_stored(self, digest: Digest) -> None:
-        """A model's bytes are durable on this node, which is to start a study with it."""
+        """Tell the core that the initial model of a study that this node is starting is durably stored."""
         self._do(self._core.model_stored(digest, self._now()))
 
     def resign(self) -> None:
-        """Hand over as soon as nothing is half done, if this node leads."""
+        """Transfer leadership at the next safe point, if this node is the leader."""
         self._do(self._core.resign(self._now()))
 
     def roll_back(self, version: Version, request: RequestId) -> None:
-        """An operator asks that an earlier model become the head again. Raises OperatorError if it can't."""
+        """Start a rollback that an operator requested. Raises OperatorError if it is not possible."""
         self._do(self._core.roll_back(version, self._now(), request))
 
-    # --- what the mesh brings ----------------------------------------------------------------------------------------
+    # --- mesh messages -----------------------------------------------------------------------------------------------
 
     def _check_claim(self, peer: NodeName, statement: LeaderStatement) -> None:
-        """Take statements from the leader alone. A signature is valid for ever, so a peer could repeat an old one.
+        """Accept a statement only from its author. Signatures do not expire, so a peer could replay an old one.
 
-        A node that claims a term that another node leads is refused too: a term has one leader (invariant 1).
+        Also reject a node that claims another leader's term: each term has one leader (invariant 1).
         """
         if peer != statement.leader:
-            raise RemoteError(f"statement: {statement.leader} made it, and {peer} repeats it")
+            raise RemoteError(f"statement: signed by {statement.leader} but replayed by {peer}")
         if statement.term == self._core.term and self._core.leader not in {None, statement.leader}:
             raise RemoteError(f"statement: {statement.leader} claims to lead a term that {self._core.leader} leads")
 
@@ -386,7 +395,7 @@ class Dispatcher:
         self._do(self._core.leader_said(statement, self._now(), with_body=bool(body)))
 
     def _on_sealed(self, peer: NodeName, envelope: memoryview) -> None:
-        """An envelope is for this node if its key is: the leader's, or a reply key that waits for its answer."""
+        """Decrypt an envelope if it is for this node's leader key or for one of its outstanding reply keys."""
         key_id = parse_header(envelope).key_id
         if key_id == self._core.aggregator.key_id:
             self._leading.open(peer, envelope)
@@ -394,48 +403,48 @@ class Dispatcher:
             self._participating.open_answer(peer, envelope, key_id)
 
     def _on_model_wanted(self, peer: NodeName, wanted: DirectModelRequest) -> None:
-        """Only the leader may ask in the open, or anybody while no leader has a key; and only for what is here."""
+        """Serve an unencrypted request for a stored model: from the leader, or any peer while no leader key exists."""
         has_key = self._core.participant.announcement is not None
         if (peer == self._core.leader or not has_key) and wanted.digest in self._core.stored:
             seal = functools.partial(self._shells.aggregator_work.supply, wanted, self._core.term)
             failed = functools.partial(self._errands.envelope_failed, peer)
             self._errands.aside(seal, functools.partial(self._outbound.answer, peer), failed)
 
-    # --- what the core asks for --------------------------------------------------------------------------------------
+    # --- action dispatch ---------------------------------------------------------------------------------------------
 
     def _fetch(self, digest: Digest) -> None:
-        self._do([do.FetchModel(digest)])
+        self._do([FetchModel(digest)])
 
-    def _do(self, actions: Iterable[do.Action]) -> None:
+    def _do(self, actions: Iterable[Action]) -> None:
         for action in actions:
             self._carry_out(action)
 
-    def _carry_out(self, action: do.Action) -> None:
-        if isinstance(action, do.LogMessage):
+    def _carry_out(self, action: Action) -> None:
+        if isinstance(action, LogMessage):
             log.log(logging.getLevelNamesMapping()[action.level.upper()], "%s", action.text)
             if action.at is not None:
                 self.history.add(action.at, action.text)
-        elif isinstance(action, do.SubmitRequest):
+        elif isinstance(action, SubmitRequest):
             self.requests.begin(action)
-        elif isinstance(action, do.RemoveModels):
+        elif isinstance(action, RemoveModels):
             self._shells.models.doom(action.digests)
             self._errands.aside(self._shells.models.sweep, ignore)
-        elif isinstance(action, do.ExchangeAction):
+        elif isinstance(action, ExchangeAction):
             self._exchange(action)
-        elif isinstance(action, do.ParticipatingAction):
+        elif isinstance(action, ParticipatingAction):
             self._participating.perform(action)
-        elif isinstance(action, do.Aggregate) and self._adding.has(action.round):
+        elif isinstance(action, Aggregate) and self._adding.has(action.round):
             self._adding.add_up(action)
         else:
             self._leading.perform(action)
 
-    def _exchange(self, action: do.ExchangeAction) -> None:
+    def _exchange(self, action: ExchangeAction) -> None:
         if isinstance(action, RequestToken | Deliver):
             self._sealed_participating.perform(action)
         elif isinstance(action, StartCollecting | SignToken | CountUpdate | SendReceipt):
             self._sealed_leading.perform(action)
         else:
-            raise TypeError(f"nobody carries out {action}")
+            raise TypeError(f"no handler for {action}")
 
     def _now(self) -> Monotonic:
         return self._shells.clock()

@@ -1,7 +1,7 @@
-"""What a node reaches beside its own folder: parameters of the composition root.
+"""The node's injectable dependencies: everything that it uses outside its state directory.
 
-A test hands over another ``Environment`` and an event loop whose clock jumps: whole nodes then run in one process, on
-virtual time (``tests/virtual``). Timers and spare threads come from the event loop, and need no parameter.
+Tests pass a different ``Environment`` and an event loop with a virtual clock, to run whole nodes in one process
+(``tests/virtual``). Timers and the thread pool come from the event loop, so they need no field here.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,8 +19,8 @@ from appliance.crypto.envelope.keys import Suite
 from appliance.exchange.interfaces import KeyPool, SiteTrainer
 from appliance.mesh import mesh
 from appliance.mesh.server import OnMessage, Spool, Wants
-from appliance.node import executor as worker
 from appliance.node import interfaces
+from appliance.node.executor import WorkerThread
 from appliance.pki.identity import NodeIdentity
 from appliance.site import server
 from appliance.storage.evaluations import EvaluationStore
@@ -28,7 +28,7 @@ from appliance.storage.models import ModelStore, UpdateStore
 
 
 class MakeMesh(Protocol):
-    """Makes a node's place in the mesh, as ``appliance.mesh.mesh.HttpMesh`` does."""
+    """Creates a node's mesh endpoint. Implemented by ``appliance.mesh.mesh.HttpMesh``."""
 
     def __call__(
         self,
@@ -46,7 +46,7 @@ class MakeMesh(Protocol):
 
 
 class MakeTrainer(Protocol):
-    """Lets this site's trainer in, as ``appliance.site.server.site_api`` does."""
+    """Serves the API that this site's trainer connects to. Implemented by ``appliance.site.server.site_api``."""
 
     def __call__(
         self,
@@ -61,21 +61,21 @@ class MakeTrainer(Protocol):
 
 
 class MakeWorker(Protocol):
-    """Starts a thread, as ``appliance.node.executor.WorkerThread`` does."""
+    """Starts a worker thread. Implemented by ``appliance.node.executor.WorkerThread``."""
 
     def __call__(self, name: str) -> interfaces.Worker: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The network, the threads, the trainer, the key maker, clocks and randomness; by default the real ones.
+    """The network, worker threads, trainer, key pool, clocks and randomness. The defaults are the real ones.
 
     Attributes:
-        random: protects secrets, so only a test may replace it by a predictable one.
+        random: generates secrets, so only tests may replace it with a predictable generator.
     """
 
     mesh: MakeMesh = mesh.HttpMesh
-    worker: MakeWorker = worker.WorkerThread
+    worker: MakeWorker = WorkerThread
     trainer: MakeTrainer = server.site_api
     keys: Callable[[int, int, Suite], KeyPool] = key_pool.RsaKeyPool
     clock: Clock = system_clock

@@ -18,9 +18,6 @@ from appliance.common.ids import NodeName
 from appliance.common.log_throttle import Throttle
 from appliance.node.interfaces import Worker
 
-# A thread that does jobs one after another and sleeps between them (paper: participant and aggregator).
-
-
 T = TypeVar("T")
 
 
@@ -32,10 +29,12 @@ class _Job(Generic[T]):
 
 
 class WorkerThread:
-    """A named thread with a queue. Results come back on the event loop; an idle worker uses no CPU."""
+    """A named thread that runs queued jobs in order and reports back on the event loop. Uses no CPU when idle.
+
+    A node has two: one for the participant and one for the aggregator, as in the paper.
+    """
 
     def __init__(self, name: str) -> None:
-        """Start the thread."""
         self._jobs: queue.SimpleQueue[_Job[object] | None] = queue.SimpleQueue()
         self._loop = asyncio.get_running_loop()
         self._closed = False
@@ -45,31 +44,30 @@ class WorkerThread:
 
     @property
     def backlog(self) -> int:
-        """Jobs that wait."""
+        """The number of queued jobs."""
         return self._jobs.qsize()
 
     @property
     def is_alive(self) -> bool:
-        """Tell whether the thread runs."""
         return self._thread.is_alive()
 
     @property
     def busy_s(self) -> float:
-        """How long the present job has run, in seconds; 0 when idle."""
+        """Seconds for which the current job has been running; 0 when idle."""
         since = self._busy_since
         return 0.0 if since is None else time.monotonic() - since
 
     def submit(self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None]) -> None:
-        """Do ``work`` on the thread, then call ``done`` or ``failed`` on the event loop."""
+        """Run ``job`` on the thread, then call ``on_done`` or ``on_error`` on the event loop."""
         if not self._closed:
-            self._jobs.put(_Job(work, done, failed))  # type: ignore[arg-type]  # the queue forgets each job's own T
+            self._jobs.put(_Job(work, done, failed))  # type: ignore[arg-type]  # the queue erases each job's T
 
     def tell(self, callback: Callable[[T], object], value: T) -> None:
-        """Call back on the event loop; for work that has something to say before it is done. From any thread."""
+        """Schedule a callback on the event loop, so that a job can report progress. Thread-safe."""
         self._report(callback, value)
 
     async def close(self, timeout_s: float) -> bool:
-        """Drop waiting jobs and end the thread; tell whether it ended in time."""
+        """Drop queued jobs and stop the thread; return whether it stopped in time."""
         self._closed = True
         with contextlib.suppress(queue.Empty):
             while True:
@@ -79,23 +77,23 @@ class WorkerThread:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
-        # Python's name for a thread stays in Python before 3.14; with this one, top -H and /proc show it too.
+        # Before 3.14, Python does not pass a thread's name to the OS. This makes it visible in top -H and /proc.
         with contextlib.suppress(OSError):
             Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text(self._thread.name)
         while (job := self._jobs.get()) is not None:
             self._busy_since = time.monotonic()
             try:
                 result = job.work()
-            except Exception as error:  # a job's failure is its owner's to judge, never the thread's end
+            except Exception as error:  # the submitter handles the failure; it must not kill the thread
                 self._report(job.failed, error)
             else:
                 self._report(job.done, result)
-                del result  # nor may the idle thread hold a model's bytes
+                del result  # an idle thread must not keep a model in memory
             self._busy_since = None
             del job
 
     def _report(self, callback: Callable[[T], object], value: T) -> None:
-        # The loop is gone only when the process is ending: nobody is left to tell.
+        # The loop is closed only when the process is exiting, and then the result is not needed.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._deliver, callback, value)
 
@@ -110,14 +108,14 @@ log = logging.getLogger(__name__)
 
 
 class Executor:
-    """Sends work to the aggregator's thread or to a spare one, and owns what runs meanwhile.
+    """Runs jobs on the aggregator thread or in the thread pool, owns background tasks, and tracks local faults.
 
     Attributes:
-        faults: what is wrong on this node itself, by area; shown in ``status`` until it is mended.
+        faults: the active local faults by area. ``status`` shows each until it is cleared.
     """
 
     def __init__(self, aggregator: Worker, clock: Clock) -> None:
-        """``aggregator``: the thread whose work must stay in order."""
+        """``aggregator``: the thread for jobs that must run in order."""
         self._aggregator = aggregator
         self._clock = clock
         self._refusals = Throttle(REFUSALS_EVERY_S)
@@ -127,13 +125,13 @@ class Executor:
     def on_aggregator(
         self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None] | None = None
     ) -> None:
-        """Do work on the aggregator's thread, after what was sent there before."""
+        """Run a job on the aggregator thread, after all jobs submitted earlier."""
         self._aggregator.submit(work, done, failed or functools.partial(self.failed, "aggregation"))
 
     def aside(
         self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None] | None = None
     ) -> None:
-        """Do small work on a spare thread: it must not wait behind training."""
+        """Run a short job in the thread pool, so that it does not queue behind training."""
         self.keep(self._aside(work, done, failed or functools.partial(self.failed, "state")))
 
     async def _aside(
@@ -141,13 +139,13 @@ class Executor:
     ) -> None:
         try:
             result = await asyncio.to_thread(work)
-        except Exception as error:  # a failure is judged by its owner, and never ends the node
+        except Exception as error:  # the submitter handles the failure; it must not stop the node
             failed(error)
         else:
             done(result)
 
     def keep(self, work: Coroutine[object, object, None]) -> None:
-        """Run a coroutine to its end; an exception that it raises is a bug, and ends the node."""
+        """Run a coroutine as a background task. An exception from it is a bug, and stops the node."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
@@ -156,13 +154,13 @@ class Executor:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             loop = asyncio.get_running_loop()
-            loop.call_exception_handler({"message": "work beside the threads failed", "exception": error})
+            loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
     def failed(self, area: str, error: Exception) -> None:
-        """Note what is wrong on this node: in the log once, in ``status`` until it is mended.
+        """Record a local fault: log it once, and show it in ``status`` until it is cleared.
 
-        A failing disk is one fault, whatever it was used for, and is mended when a model is next stored. Training is an
-        exception: its update and its checkpoint are files of their own.
+        All storage errors share the area ``state``, which is cleared when a model is next stored. Training is the
+        exception, because its update and its checkpoint are separate files.
         """
         if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
             area = "state"
@@ -173,25 +171,25 @@ class Executor:
             log.error("%s: %s", area, text, exc_info=None if expected else error)
 
     def refused(self, what: str, reason: str) -> None:
-        """Log what came and why it is refused, each reason once a minute: a peer must not fill the log."""
+        """Log rejected input. Each message appears at most once a minute, so that a peer can't flood the log."""
         if self._refusals.allows((what, reason), self._clock()):
-            todo = "if this goes on, compare the versions of the nodes, and read their logs"
-            log.warning("%s is refused: %s; %s (said at most once a minute)", what, reason, todo)
+            todo = "if this persists, compare the nodes' versions and check their logs"
+            log.warning("rejected %s: %s; %s (logged at most once a minute)", what, reason, todo)
 
     def envelope_failed(self, peer: NodeName, error: Exception) -> None:
-        """An envelope could not be opened: its sender's fault, or this node's own."""
+        """Report an envelope that could not be opened, as invalid input or as a local fault."""
         if isinstance(error, RemoteError):
-            self.refused(f"an envelope that {peer} delivered", error.reason)
+            self.refused(f"an envelope delivered by {peer}", error.reason)
         else:
             self.failed("mesh", error)
 
     def mended(self, area: str) -> None:
-        """What was wrong in this area works again."""
+        """Clear the fault of an area, and log the recovery if there was one."""
         if self.faults.pop(area, None) is not None:
-            log.info("%s: works again", area)
+            log.info("%s: recovered", area)
 
     async def close(self) -> None:
-        """End what still runs."""
+        """Cancel the background tasks and wait for them."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

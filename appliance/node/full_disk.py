@@ -1,6 +1,6 @@
-"""What a node does when its disk is full: it says so, also to every question, and goes on when there is space again.
+"""Full-disk handling: the node pauses, reports the reason to every API request, and restarts once there is space.
 
-It does not end: systemd would start it again every few seconds, then give up, and an operator would have to start it.
+The process does not exit. systemd would restart it every few seconds and then give up, requiring a manual start.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from appliance.systemd.notify import Notifier
 
 PROBE_EVERY_S = 5.0
 PROBE_BYTES = 8 * 2**20
-"""Must fit before the node starts again: more than one model of the paper and the log's next entries."""
+"""Free space required for a restart: more than one of the paper's models plus the next log entries."""
 
 log = logging.getLogger(__name__)
 
@@ -31,25 +31,25 @@ async def run_while_space_lasts(
     notifier: Notifier,
     probe_every_s: float = PROBE_EVERY_S,
 ) -> None:
-    """Run the node, and again each time that its disk was full and has space again, until ``stop`` is set.
+    """Run the node until ``stop`` is set. Whenever its disk fills up, wait for space and run it again.
 
     Args:
-        tell: takes what this node answers to every question while it does not run.
+        set_unavailable: sets the message with which the operator API answers while the node is not running.
     """
     while True:
         try:
             return await run()
         except DiskFullError as error:
             reason = str(error)
-        log.error("%s; this node waits for space, and goes on by itself", reason)
+        log.error("%s; this node is waiting for space and will resume automatically", reason)
         notifier.status(f"waiting: {reason}")
-        # Tell systemd that the node has started: it would end a start that takes too long.
+        # Report readiness, or systemd would kill the process when its start timeout expires.
         notifier.ready()
-        tell(f"{reason}; this node waits for space, and goes on by itself")
+        tell(f"{reason}; this node is waiting for space and will resume automatically")
         await _wait(state, stop, notifier, probe_every_s)
         if stop.is_set():
             return None
-        log.info("there is space on the disk again: starting")
+        log.info("disk space is available again: starting")
         tell("the node is starting")
 
 
@@ -62,9 +62,9 @@ async def _wait(state: Path, stop: asyncio.Event, notifier: Notifier, probe_ever
 
 
 def has_space(folder: Path) -> bool:
-    """Tell whether a file of ``PROBE_BYTES`` fits: written and removed again, since only that shows a quota.
+    """Return whether a file of ``PROBE_BYTES`` fits. Writes a temporary file, since only that detects a quota.
 
-    Raises StateError if the folder can't be written for another reason.
+    Raises StateError if the directory is not writable for another reason.
     """
     try:
         with tempfile.TemporaryFile(prefix=".space.", dir=folder, buffering=0) as file:
@@ -73,5 +73,5 @@ def has_space(folder: Path) -> bool:
     except OSError as error:
         if DiskFullError.is_cause_of(error):
             return False
-        raise StateError(f"can't write in {folder}: {error.strerror or error}") from error
+        raise StateError(f"can't write to {folder}: {error.strerror or error}") from error
     return True

@@ -1,4 +1,4 @@
-"""The port through which a node uses consensus, and the choice of what stands behind it (``consensus.engine``)."""
+"""Interfaces of the node's replaceable parts: the mesh, the worker threads and the consensus engine."""
 
 from collections.abc import Callable, Collection, Mapping
 from types import TracebackType
@@ -12,14 +12,11 @@ from appliance.protocol.messages import MeshMessage
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Index
 
-# What the parts of a node ask of its mesh, its two threads and its key maker, whoever provides them.
-
-
 T = TypeVar("T")
 
 
 class Mesh(Protocol):
-    """Typed messages between nodes: best effort, in order for each peer. ``appliance.mesh.mesh`` explains each part."""
+    """Typed messaging between nodes: best effort, ordered per peer. Documented in ``appliance.mesh.mesh``."""
 
     level: int
 
@@ -50,7 +47,7 @@ class Mesh(Protocol):
 
 
 class Worker(Protocol):
-    """Does jobs one after another, off the event loop. ``appliance.node.executor`` explains each part."""
+    """Runs jobs sequentially, off the event loop. Documented in ``appliance.node.executor``."""
 
     @property
     def backlog(self) -> int: ...
@@ -66,7 +63,7 @@ class Worker(Protocol):
 
 
 class ConsensusView(Protocol):
-    """How consensus stands on this node: its term, who its members are, and how often each has led."""
+    """This node's consensus status: term, log position, membership, and how often each member has led."""
 
     @property
     def term(self) -> Term: ...
@@ -85,7 +82,7 @@ class ConsensusView(Protocol):
 
 
 class ConsensusEngine(Protocol):
-    """What ``ConsensusDriver`` promises, as far as a node uses it; see there for orders, durability and errors."""
+    """The engine selected by ``consensus.engine``. See ``ConsensusDriver`` for ordering, durability and errors."""
 
     async def __aenter__(self) -> object: ...
 
@@ -97,7 +94,7 @@ class ConsensusEngine(Protocol):
 
     @property
     def ticks(self) -> int:
-        """How often consensus has woken, which shows that it is not stuck."""
+        """The number of times that the consensus loop has woken up; used to detect a hang."""
 
     async def propose(self, data: bytes) -> tuple[Index, Term] | None: ...
 
@@ -110,28 +107,28 @@ class ConsensusEngine(Protocol):
     async def guard(self) -> None: ...
 
     def snapshot(self) -> bytes | None:
-        """Return the newest snapshot, for a follower that asks for it; None without one."""
+        """Return the latest snapshot, to send to a follower; None if there is none."""
 
     def install(self, sender: NodeName, content: bytes) -> None:
-        """Take in a snapshot that was asked for. Raises RemoteError if it is not valid."""
+        """Install a requested snapshot. Raises RemoteError if it is invalid."""
 
     def live_peers(self) -> frozenset[NodeName]: ...
 
     @property
     def refused(self) -> Mapping[NodeName | None, int]:
-        """How many messages of each peer were refused (None: of no member)."""
+        """The number of rejected messages per peer. The key None counts those from non-members."""
 
     @property
     def faults(self) -> Mapping[str, str]:
-        """What is wrong with the logs of the cluster's nodes, by subject."""
+        """Faults detected in the consensus logs of the cluster's nodes, by area."""
 
     def forsake(self) -> None:
-        """Stop protecting the leader, which seems to do nothing. If enough nodes do so, they elect another one."""
+        """Stop honouring the lease of a leader that seems stalled. If enough nodes do so, they elect a new leader."""
 
     def restore_lease(self) -> None:
-        """Honour the leader's lease again, because the leader makes progress."""
+        """Honour the leader's lease again, because the leader is making progress."""
 
     def introduce(self) -> None:
-        """This node's certificate was renewed: show it to the others."""
+        """Send this node's renewed certificate to the other members."""
 
     def status(self) -> ConsensusView: ...

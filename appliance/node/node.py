@@ -1,4 +1,4 @@
-"""One running node: what its operator API asks of it, and its life from the first tick to the last."""
+"""A running node: the backend of the operator API, and the main loop."""
 
 import asyncio
 import contextlib
@@ -63,14 +63,14 @@ from appliance.systemd.notify import Notifier
 
 TICK_S = 0.1
 LOOK_EVERY_S = 1.0
-"""How often to look for problems, so that "since when" is right even if nobody asks for the status."""
+"""Interval between checks for problems, so that their start times are right even if nobody requests the status."""
 RESIGN_WITHIN_S = 4.0
 
 log = logging.getLogger(__name__)
 
 
 class RunningNode:
-    """One running node, as its operator API sees it."""
+    """Implements ``NodeBackend`` and runs the node's periodic work."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class RunningNode:
         pool: KeyPool,
         reread: Callable[[], Config],
     ) -> None:
-        """``reread``: reads the configuration file again, and raises ConfigurationError."""
+        """``load_config``: reads the configuration file again; raises ConfigurationError."""
         self._reread = reread
         self._config = config
         self._core = core
@@ -106,10 +106,9 @@ class RunningNode:
         self._next_ping = self._started
         self._consensus_pulse = HangDetector(CONSENSUS_HANGS_AFTER_S, self._started)
 
-    # --- what the operator API asks ----------------------------------------------------------------------------------
+    # --- operator API ------------------------------------------------------------------------------------------------
 
     def status(self) -> Status:
-        """Return the state of the node now."""
         now, disk = self._shells.clock(), self._disk()
         status = status_of(
             self._core,
@@ -170,9 +169,9 @@ class RunningNode:
         return NetworkView(mesh.unreachable, mesh.lost, refused, mesh.ways)
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
-        """Return a study's models, oldest first; None: of the study that trained last. ``newest``: how many, 0: all.
+        """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
 
-        Raises OperatorError if there is no such study.
+        Raises OperatorError if the study does not exist.
         """
         judgement = self._shells.participant_work.judgements.get(study or self._core.studies.latest or "")
         return lineage_view(self._lineage_of(study), self._core.stored, newest, judgement)
@@ -186,7 +185,7 @@ class RunningNode:
         return found.lineage
 
     def studies(self) -> list[StudyDetails]:
-        """Return all studies, in the order of their turns, with everything that is in them."""
+        """Return the details of all studies, in scheduling order."""
         machines = self._machines(None)
         views = {view.name: view for view in study_views(self._core, self._peers, self._shells.wall(), machines)}
         return [
@@ -195,11 +194,11 @@ class RunningNode:
         ]
 
     async def keep_model(self, content: bytes) -> Digest:
-        """Make a model durable here, for a study that is to begin with it."""
+        """Store and pin the initial model of a study that is about to start."""
         return await self._starting.keep(content)
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
-        """Start a study in the whole cluster; ``initial``: the model with which it begins, if it names a file.
+        """Start a study in the cluster. ``initial``: the digest of its initial model, if the study names a file.
 
         Raises OperatorError.
         """
@@ -207,27 +206,27 @@ class RunningNode:
         await self._starting.start(study, initial)
 
     async def ask(self, request: Request) -> None:
-        """Have the leader carry out a request. Raises OperatorError."""
+        """Submit a request to the leader and wait for the result. Raises OperatorError."""
         self._require_membership()
         if isinstance(request, RemoveMember) and request.node not in self._shells.consensus.status().membership.names:
-            # Refused here, because a leader takes the node for one that was removed just now.
+            # Reject it here: the leader would treat the node as one that was just removed.
             raise OperatorError(f"{request.node} is not a member of the cluster")
         await self._conductor.requests.ask(request)
 
     def _require_membership(self) -> None:
         if not self._core.is_member:
-            raise OperatorError(f"{self._core.node} is not a member of the cluster; ask another node")
+            raise OperatorError(f"{self._core.node} is not a member of the cluster; use another node")
 
     def history(self) -> list[EventView]:
-        """Return what happened lately, the newest last."""
+        """Return the recent events, oldest first."""
         return self._conductor.history.events(self._core.studies.by_name.values())
 
     def elections(self) -> bytes:
-        """Return the state changes seen, as a JSON array."""
+        """Return the observed role changes as a JSON array."""
         return self._elections.encode()
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
-        """Return the best judged model, or else the newest one that this node holds; None before the first."""
+        """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
         lineage = self._lineage_of(study)
         best = () if lineage.best is None else (lineage.best[0],)
         for committed in (*best, *reversed(lineage.models)):
@@ -237,26 +236,26 @@ class RunningNode:
         return None
 
     async def model_of(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
-        """Return the committed model of a version or a digest. Raises OperatorError if it is not here."""
+        """Return the committed model with a version or digest. Raises OperatorError if it is not stored here."""
         lineage = self._lineage_of(study)
-        # A longer number than any version is not valid, and takes long to read.
+        # Limit the length: no version has that many digits, and parsing a huge number is slow.
         model = lineage.at(int(which)) if which.isascii() and which.isdigit() and len(which) < 20 else None
         known = which in {model.digest for model in lineage.models}
         if model is None and not known:
-            raise OperatorError(f"{which[:100]} is neither a version nor a digest of the lineage")
+            raise OperatorError(f"{which[:100]} is neither a version nor a digest in the lineage")
         digest = which if model is None else model.digest
         content = await asyncio.to_thread(self._shells.models.get, digest)
         if isinstance(content, Absent):
-            raise OperatorError(f"the bytes of {which} are not on this node: p2pfl-node model list shows which are")
+            raise OperatorError(f"model {which} is not stored on this node; see p2pfl-node model list")
         return digest, content
 
     async def evidence(self, study: StudyName) -> bytes:
-        """Return what shows an auditor how a study's models came about. Raises OperatorError if there is nothing."""
+        """Export the audit evidence for a study's models. Raises OperatorError if there is none."""
         found = self._core.studies.by_name.get(study)
         if found is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         if self._config.consensus.engine == "raftos":
-            raise OperatorError('there is no evidence: with consensus.engine = "raftos" nobody signs anything')
+            raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
         lineage, sites, certificates = found.lineage.entries, dict(found.sites), self._shells.signatures.certificates
 
         def work() -> bytes:
@@ -273,12 +272,12 @@ class RunningNode:
         return await asyncio.to_thread(work)
 
     def resign(self) -> str | None:
-        """Ask the leader to hand over; return why that can't be asked, or None."""
+        """Ask the leader to transfer leadership. Return the reason if that is not possible, else None."""
         leader, term = self._core.leader, self._core.term
         if leader is None or not self._core.is_member:
-            return "there is no leader now"
+            return "there is no leader"
         if not self._has_heirs:
-            return "the cluster has one node: there is nobody to hand over to"
+            return "the cluster has only one node, so leadership can't be transferred"
         if leader == self._core.node:
             self._conductor.resign()
         else:
@@ -286,15 +285,15 @@ class RunningNode:
         return None
 
     def reload(self) -> ReloadedView:
-        """Read the configuration file again, and apply what can change while the node runs.
+        """Read the configuration file again, and apply the settings that can change at run time.
 
         Raises:
-            OperatorError: the file can't be used; the configuration in force stays.
+            OperatorError: the file is unusable. The current configuration stays in effect.
         """
         try:
             found = reloaded(self._config, self._reread())
         except OperatorError as error:
-            log.error("reload: %s; the configuration in force stays: mend the file, and reload again", error)
+            log.error("reload: %s; keeping the current configuration: fix the file and reload again", error)
             raise
         self._config = found.config
         self._shells.hours.set(found.config.trainer.hours)
@@ -302,31 +301,31 @@ class RunningNode:
         for change in found.applied:
             log.info("reload: %s", change)
         for key in found.at_restart:
-            log.warning("reload: %s differs in the file: restart the node to use it", key)
+            log.warning("reload: %s has changed: restart the node to apply it", key)
         if not found.applied and not found.at_restart:
             log.info("reload: nothing has changed")
         return ReloadedView(found.applied, found.at_restart)
 
     def hang_up(self) -> None:
-        """SIGHUP: reload; a file that can't be used is only logged."""
+        """Reload the configuration. An unusable file is only logged."""
         with contextlib.suppress(OperatorError):
             self.reload()
 
     def log_fields(self) -> dict[str, object]:
-        """Return what this node does now, for the fields of the journal's entries."""
+        """Return the structured fields that are added to each journal entry."""
         core = self._core
         return {"node": core.node, "role": core.role.value, "term": core.term, "round": round_of(core)}
 
     def revoke(self, content: bytes) -> None:
-        """Take in the authority's newest revocation list, and tell the peers. Raises OperatorError."""
+        """Install a newer CRL and broadcast it to the peers. Raises OperatorError."""
         try:
             if not self._shells.credentials.take_list(content):
-                raise OperatorError("this node knows this revocation list, or a newer one")
+                raise OperatorError("this node already knows this revocation list, or a newer one")
         except RemoteError as error:
             raise OperatorError(error.reason) from None
 
     def members(self) -> MembersView:
-        """Return the nodes of the cluster, as far as this node knows that to be committed."""
+        """Return the committed membership, as known to this node."""
         membership = self._shells.consensus.status().membership
         view = members_view(membership, self._config.cluster)
         removals = self._core.studies.removals
@@ -334,16 +333,16 @@ class RunningNode:
 
     @property
     def _has_heirs(self) -> bool:
-        """Whether anybody else votes, and so can lead."""
+        """Whether there is another voter, to which leadership could be transferred."""
         return bool(self._shells.consensus.status().membership.voters.keys() - {self._core.node})
 
-    # --- its life ----------------------------------------------------------------------------------------------------
+    # --- main loop ---------------------------------------------------------------------------------------------------
 
     async def serve(self, stop: asyncio.Event, notifier: Notifier) -> None:
-        """Tick until ``stop`` is set, then hand over leadership.
+        """Tick until ``stop`` is set, then transfer leadership.
 
         Raises:
-            StateError: the consensus log can't be written any more.
+            StateError: the consensus log can't be written.
         """
         consensus = asyncio.ensure_future(self._shells.consensus.wait())
         stopped = asyncio.ensure_future(stop.wait())
@@ -352,7 +351,7 @@ class RunningNode:
                 self._tick(notifier)
                 await asyncio.wait((stopped, consensus), timeout=TICK_S, return_when=asyncio.FIRST_COMPLETED)
             if consensus.done():
-                consensus.result()  # raises before systemd is told of a stop: it would end a node that waits for space
+                consensus.result()  # raise before reporting a stop, or systemd would kill a node that waits for space
             notifier.stopping()
             await self._hand_over()
             self._shells.mesh.broadcast(ShutdownNotice("stopped"))
@@ -408,15 +407,15 @@ class RunningNode:
             self._conductor.history.add(status.at, line.text)
 
     def _forsake_leader(self) -> None:
-        """Stop protecting the leader. If enough nodes do, they elect another one."""
+        """Stop honouring the leader's lease. If enough nodes do so, they elect a new leader."""
         self._shells.consensus.forsake()
         if self._forsaken != self._core.term:
             self._forsaken = self._core.term
-            text = "no round has ended under %s for too long: the others may elect another leader"
+            text = "no round has completed under %s for too long: allowing the election of another leader"
             log.warning(text, self._core.leader)
 
     def _spare_time(self, now: Monotonic) -> IdlePolicy:
-        """Without a leader, this node may not know the newest studies yet."""
+        """Return the policy for the trainer's idle time. Without a leader, the studies may be stale and are omitted."""
         studies = self._core.studies.by_name
         return IdlePolicy(
             may_train=self._shells.hours.closed(now) is None,
@@ -425,17 +424,17 @@ class RunningNode:
         )
 
     def _goes_on(self, now: Monotonic) -> bool:
-        """Tell whether consensus and both threads go on. The event loop does, as it calls this."""
+        """Return whether consensus and both worker threads are responsive. The event loop is, since it runs this."""
         participant, aggregator = self._shells.participant, self._shells.aggregator
         agrees = self._consensus_pulse.moves(self._shells.consensus.ticks, now)
         aggregates = aggregator.busy_s < AGGREGATOR_HANGS_AFTER_S
         return agrees and aggregates and participant.is_alive and aggregator.is_alive
 
     async def _hand_over(self) -> None:
-        """Resign if this node leads: finish a commit under way, leave an open round to the next leader."""
+        """Resign if this node leads: finish a commit in progress, and leave an open round to the next leader."""
         if not self._core.is_leading or not self._has_heirs:
             return
-        log.info("stopping: handing over leadership")
+        log.info("stopping: transferring leadership")
         self._conductor.resign()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RESIGN_WITHIN_S):

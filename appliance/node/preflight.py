@@ -1,4 +1,4 @@
-"""Checks whether this node would start, and the others would hear it, without starting it or changing anything."""
+"""Preflight checks: whether this node would start and could talk to its peers. Starts and modifies nothing."""
 
 import contextlib
 import errno
@@ -26,9 +26,9 @@ from appliance.storage.wal import ConsensusLog
 
 
 def examine(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
-    """Return the node's identity, and what may be wrong though the node has run like this before.
+    """Run all checks; return the node's identity and any warnings.
 
-    Raises OperatorError if it can't start, or if it is new and the others would not hear it.
+    Raises OperatorError if the node can't start, or if it has never run and could not talk to its peers.
     """
     identity = NodeIdentity.load(config.identity, config.node)
     if config.consensus.engine == "raftos":
@@ -41,30 +41,30 @@ def examine(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
         _check_log(config.state / "consensus")
         _check_listeners(config, file)
     doubts = [f"{file}: {doubt}" for doubt in (*_doubts_of_name(config), *_doubts_of_peers(config))]
-    # What a running cluster has agreed on counts more than these keys: a member that has left may still be in the file.
+    # The committed membership overrides the configured one: a removed member may still be listed in the file.
     if doubts and not has_run:
         raise ConfigurationError(doubts[0])
     return identity, doubts + limits
 
 
 def check_cryptography(config: Config) -> list[str]:
-    """Return warnings about what the installed cryptography lacks. Raises ConfigurationError if the node needs it."""
+    """Return warnings about missing cryptographic algorithms. Raises ConfigurationError if the node requires one."""
     try:
         MLKEM768PrivateKey.generate()
     except UnsupportedAlgorithm:
         lack = (
-            "the installed package cryptography has no ML-KEM (install its wheel from PyPI, "
+            "the installed cryptography package lacks ML-KEM (install its wheel from PyPI, "
             "or build it with OpenSSL 3.5 or newer)"
         )
         if config.envelopes.seal != "rsa":
-            raise ConfigurationError(f'envelopes.seal is "{config.envelopes.seal}", and {lack}') from None
+            raise ConfigurationError(f'envelopes.seal is "{config.envelopes.seal}", but {lack}') from None
         return [f'{lack}, so this node can\'t take part in a study with privacy.exchange = "sum"']
     return []
 
 
 def _check_folder(state: Path) -> None:
-    """Refuse a state folder in which this process can't read and write everything."""
-    # os.path.exists is also False for what can't be looked up, where Path.exists would raise.
+    """Raise StateError unless this process can read and write everything in the state directory."""
+    # os.path.exists returns False for inaccessible paths, where Path.exists would raise.
     nearest = next(folder for folder in (state, *state.parents) if os.path.exists(folder))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)):
         raise StateError(f"{nearest} can't be written{_by()}; the node keeps its state in {state}")
@@ -72,7 +72,7 @@ def _check_folder(state: Path) -> None:
         for folder, _, names in os.walk(state / part, onerror=_refuse):
             for path in (Path(folder, name) for name in names):
                 if not os.access(path, os.R_OK | os.W_OK):
-                    raise StateError(f"{path} can't be read and written{_by()}; give the whole folder {state} to it")
+                    raise StateError(f"{path} can't be read and written{_by()}; make that user own all of {state}")
 
 
 def _refuse(error: OSError) -> None:
@@ -87,7 +87,7 @@ def _by() -> str:
 
 
 def _is_running(state: Path) -> bool:
-    """Tell whether a node uses this folder, and so its files and its ports. True also if that can't be found out."""
+    """Return whether a node is using this state directory, and so its ports. True if that can't be determined."""
     try:
         handle = os.open(state / "lock", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -104,12 +104,12 @@ def _is_running(state: Path) -> bool:
 
 
 def _check_log(folder: Path) -> None:
-    """Read the consensus log as a start does, which writes it anew: so in a copy."""
+    """Open the consensus log as at startup. That rewrites the log, so work on a copy."""
     if not os.path.exists(folder):
         return
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as place:
         copy = Path(place, "consensus")
-        logging.disable(logging.WARNING)  # it repairs only the copy
+        logging.disable(logging.WARNING)  # repairs affect only the copy
         try:
             shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("*.unreadable*", "lock"))
             ConsensusLog(copy).close()
@@ -122,7 +122,7 @@ def _check_log(folder: Path) -> None:
 
 
 def _check_listeners(config: Config, file: Path) -> None:
-    """Refuse addresses and ports that can't be opened, but not ports that perhaps the service may open, such as 443."""
+    """Reject addresses and ports that can't be bound, except privileged ports (443) that the service may bind."""
     me, key = config.me, f"cluster.members.{config.node}"
     tcp, udp = socket.SOCK_STREAM, socket.SOCK_DGRAM
     wanted = [
@@ -141,7 +141,7 @@ def _check_listeners(config: Config, file: Path) -> None:
             except OSError as error:
                 problem = ""
                 if error.errno == errno.EADDRINUSE:
-                    problem = f"{port_key}: port {number} is in use; end what uses it, or choose another port"
+                    problem = f"{port_key}: port {number} is in use; stop the process using it, or choose another port"
                 elif error.errno == errno.EADDRNOTAVAIL and _has_network():
                     problem = f"{host_key}: {host} is not an address of this machine"
                 elif error.errno == socket.EAI_NONAME and _has_network():
@@ -164,7 +164,7 @@ def _opened(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
 
 
 def _has_network() -> bool:
-    """Tell whether this process sees the machine's network; in a container for commands, it does not."""
+    """Return whether this process sees the host's network. A container that only runs commands does not."""
     return any(name != "lo" for _, name in socket.if_nameindex())
 
 
@@ -174,13 +174,13 @@ def _doubts_of_name(config: Config) -> Iterator[str]:
     named = "" if authority is None else cluster_of(authority)
     if named and named != config.cluster.name:
         yield (
-            f"cluster.name: is {config.cluster.name}, and the authority in {files.ca} is that of {named}; nodes with "
-            "different names don't hear each other"
+            f"cluster.name: is {config.cluster.name}, but the CA in {files.ca} belongs to {named}; nodes with "
+            "different cluster names can't communicate"
         )
 
 
 def _doubts_of_peers(config: Config) -> Iterator[str]:
-    """Yield which members can't be where the file says that they are."""
+    """Yield a warning for each peer whose configured host can't be right."""
     if not _has_network():
         return
     hosts = {name: _address_of(member.host) for name, member in sorted(config.cluster.members.items())}
@@ -192,17 +192,17 @@ def _doubts_of_peers(config: Config) -> Iterator[str]:
             if _is_unknown(host):
                 yield _no_machine(key, host)
         elif address.is_unspecified or address.is_multicast:
-            yield f"{key}: {host} is the address of no machine; write the one at which {name} is reached"
+            yield f"{key}: {host} is not a unicast address; use the address at which {name} is reachable"
         elif address.is_loopback and is_spread:
-            yield f"{key}: {host} is each machine itself; write the address at which the others reach {name}"
+            yield f"{key}: {host} is a loopback address; use the address at which the other nodes reach {name}"
 
 
 def _no_machine(key: str, host: str) -> str:
-    return f"{key}: there is no machine called {host}; correct the name, or write its address"
+    return f"{key}: can't resolve the host name {host}; correct it, or use an IP address"
 
 
 def _address_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return an address; None for a name."""
+    """Parse an IP address; return None for a host name."""
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host)
     return None
@@ -219,7 +219,7 @@ def _is_here(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
 
 
 def _is_unknown(host: str) -> bool:
-    """Tell whether a name has no address. False if no name server can be asked now."""
+    """Return whether a host name does not resolve. False if DNS is temporarily unavailable."""
     try:
         socket.getaddrinfo(host, None)
     except socket.gaierror as error:

@@ -1,4 +1,4 @@
-"""Lets a stopped node begin a new cluster with all that it knows, for when too few of the old one are left for good."""
+"""Disaster recovery: forms a new cluster from a stopped node's state after a permanent loss of quorum."""
 
 import contextlib
 import os
@@ -21,12 +21,12 @@ from appliance.storage.wal import ConsensusLog
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What a node knows of its cluster.
+    """The cluster state that a stopped node can recover.
 
     Attributes:
-        end: term and index of the last entry that may have been committed: of two nodes, the one with the greater end
-            knows more.
-        members: the last ones that were committed.
+        end: term and index of the last entry that may have been committed. Of two nodes, the one with the greater
+            ``end`` is more up to date.
+        members: the last committed membership.
     """
 
     end: End
@@ -35,7 +35,7 @@ class Known:
 
 
 class Recovery:
-    """A stopped node, whose folders this process holds. Use ``recovery``."""
+    """A stopped node whose state directory this process has locked. Create it with ``open_for_recovery``."""
 
     def __init__(self, config: Config, stored: ConsensusLog) -> None:
         self._config = config
@@ -45,25 +45,25 @@ class Recovery:
             self._log = known_log(stored.hard_state, stored.kept)
         except ValueError as error:
             raise StateError(
-                f"{self._folder}: {error}; nothing was changed; recover another node that is left"
+                f"{self._folder}: {error}; nothing was changed; recover from another surviving node"
             ) from None
         self._core = _core_of(config)
         self._fold()
         self.known = Known(self._log.last_mark.end, self._log.membership, self._core.studies)
 
     def _fold(self) -> None:
-        """Take in the entries as a running node does. The actions that follow are left out."""
+        """Apply the committed entries as a running node would, and discard the resulting actions."""
         restored, entries = self._log.drain_committed()
         if restored is not None:
             self._core.restore(restored.state, Monotonic(0.0))
         self._core.entries_committed(entries, Monotonic(0.0))
 
     def begin(self) -> Path:
-        """Replace what consensus keeps, and return where the former folder is now. Raises StateError."""
+        """Replace the consensus state with a one-node cluster; return the old state's new path. Raises StateError."""
         config, log, former = self._config, self._log, free_name(self._folder.with_name("consensus.former"))
         begin_anew(log, self._term, Membership({config.node: config.me.place}, {}, guarded=True))
         self._fold()
-        # The demands to remove members were about the old cluster.
+        # Pending removal requests referred to the old cluster.
         self._core.studies.members_changed(())
         state, compaction = as_beginning(log, self._core.snapshot())
         try:
@@ -80,21 +80,21 @@ class Recovery:
 
 @contextlib.contextmanager
 def recovery(config: Config) -> Iterator[Recovery]:
-    """Look at a stopped node; nobody can start it meanwhile.
+    """Open a stopped node's state, and lock it so that the node can't start in the meantime.
 
-    Raises OperatorError if it runs, or its log is not there or can't be read.
+    Raises OperatorError if the node is running, or if its log is missing or unreadable.
     """
     folder = config.state / "consensus"
     if config.consensus.engine == "raftos":
-        raise OperatorError("the engine raftos can't begin a new cluster with what it knows")
+        raise OperatorError("the raftos engine does not support recovery into a new cluster")
     if config.state.exists() and not os.access(config.state, os.W_OK | os.X_OK):
-        raise OperatorError(f"{config.state} may be changed by its owner only; run it with sudo")
+        raise OperatorError(f"only the owner of {config.state} may modify it; run it with sudo")
     with contextlib.ExitStack() as stack:
         if config.state.exists():
             stack.callback(os.close, lock_folder(config.state))
         if not (folder / "log").exists():
             raise OperatorError(
-                f"{folder} has no log, so {config.node} knows nothing of a cluster; recover another node that is left"
+                f"{folder} has no log, so {config.node} has no cluster state; recover from another surviving node"
             )
         yield Recovery(config, stack.enter_context(ConsensusLog(folder)))
 

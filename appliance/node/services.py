@@ -1,4 +1,4 @@
-"""All that a node does its work with, named in one place."""
+"""The container for a node's I/O services."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ from appliance.storage.models import ModelStore
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """Everything with side effects that a conductor uses; made by the composition root."""
+    """All components with side effects that the dispatcher and the handlers use. Built in ``wiring``."""
 
     consensus: ConsensusEngine
     mesh: Mesh

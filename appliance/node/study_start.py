@@ -1,4 +1,4 @@
-"""Starts studies: this site's trainer makes the first model, and the leader is asked to commit the study with it."""
+"""Starts studies: this site's trainer creates the initial model, then the leader commits the study with it."""
 
 import asyncio
 import functools
@@ -19,14 +19,14 @@ from appliance.rounds.timing import Backoff
 from appliance.site.work import WorkOrder
 
 OTHERS_AFTER_S = 10.0
-"""The leader starts the cluster's first study. If it can't, another node does."""
+"""The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
 
 
 class StudyStarter:
-    """Starts what an operator asks for, and the first study of a new cluster. Its methods run on the event loop.
+    """Starts the studies that operators submit, and the first study of a new cluster. Runs on the event loop.
 
     Args:
-        first: the file of the cluster's first study, if this node has one.
+        first_study_file: the file of the cluster's first study, if this node has one.
     """
 
     def __init__(
@@ -42,17 +42,17 @@ class StudyStarter:
         self._making: set[asyncio.Future[FirstModel]] = set()
 
     def close(self) -> None:
-        """This node ends, or waits for space on its disk: nobody makes a first model any more."""
+        """Fail all pending initial models, because the node is stopping or pausing for a full disk."""
         for made in self._making:
-            _fail(made, OperatorError("this node ended before it had made the study's first model; try again"))
+            _fail(made, OperatorError("this node stopped before it created the study's initial model; try again"))
 
     @property
     def is_beginning(self) -> bool:
-        """Whether the cluster never had a study, and this node sees to it that its first one starts."""
+        """Whether the cluster has never had a study, and this node is configured to start the first one."""
         return self._first is not None and not self._core.studies.had_any
 
     def tick(self) -> None:
-        """Start the first study if the cluster never had one."""
+        """Start the first study if the cluster has never had one."""
         core, now = self._core, self._shells.clock()
         if self._first is None or core.studies.had_any:
             self._errands.mended("study")
@@ -78,18 +78,18 @@ class StudyStarter:
             self._is_starting = False
 
     async def keep(self, content: bytes) -> Digest:
-        """Make a model durable here, for a study that is to begin with it."""
+        """Store and pin the initial model of a study that is about to start."""
         digest = await asyncio.to_thread(self._shells.models.put, content)
         self._core.pinned[digest] += 1
         return digest
 
     async def start(self, study: Study, initial: Digest | None) -> None:
-        """Start a study in the whole cluster, and return once that is committed.
+        """Start a study in the cluster, and return once it is committed.
 
-        ``initial``: what ``keep`` returned, if ``study.initial`` names a file.
+        ``initial``: the result of ``store_initial_model``, if ``study.initial`` names a file.
 
         Raises:
-            OperatorError: it can't be started; then nothing was committed, unless the text says otherwise.
+            OperatorError: the study can't be started. Nothing was committed, unless the message says otherwise.
         """
         pins = Counter[Digest]() if initial is None else Counter([initial])
         try:
@@ -109,11 +109,11 @@ class StudyStarter:
             self._core.pinned -= pins
 
     def _base(self, study: Study) -> Digest | None:
-        """Return the model of another study with which this one begins; None for a fresh network."""
+        """Return the model of another study that this one starts from; None for a newly initialized model."""
         if study.initial is None:
             return None
         if not study.initial.startswith(OTHER_STUDY):
-            raise OperatorError(f"initial: the bytes of {study.initial} did not come with the study")
+            raise OperatorError(f"initial: the file {study.initial} was not uploaded with the study")
         name = study.initial.removeprefix(OTHER_STUDY)
         other = self._core.studies.by_name.get(name)
         if other is None or other.lineage.head is None:
@@ -121,14 +121,14 @@ class StudyStarter:
         best = other.lineage.head if other.lineage.best is None else other.lineage.best[0]
         if best.digest not in self._core.stored:
             raise OperatorError(
-                f"initial: the best model of {name} is not on this node; start the study on another one"
+                f"initial: the best model of {name} is not on this node; start the study on another node"
             )
         return best.digest
 
     async def _make_first_model(self, study: Study, base: Digest | None) -> FirstModel:
         made: asyncio.Future[FirstModel] = asyncio.get_running_loop().create_future()
         work = self._shells.participant_work
-        work.pause()  # a training under way goes on afterwards
+        work.pause()  # training in progress resumes afterwards
         assignment = work.assign(WorkOrder("first", self._core.studies.next_round, base, study))
         make = functools.partial(work.make_first_model, assignment)
         self._shells.participant.submit(make, functools.partial(_finish, made), functools.partial(_fail, made))
@@ -139,7 +139,7 @@ class StudyStarter:
             self._making.discard(made)
 
 
-# The caller that waited may be gone.
+# The future may be done already: its waiter was cancelled, or ``close`` failed it.
 
 
 def _finish(made: asyncio.Future[FirstModel], model: FirstModel) -> None:

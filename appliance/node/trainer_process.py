@@ -1,4 +1,4 @@
-"""The trainer as a child of the node: started again whenever it ends, until the node does."""
+"""Supervises the trainer as a child process: restarts it whenever it exits, until the node stops."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ from appliance.common.clock import system_clock
 from appliance.rounds.timing import Backoff
 
 STABLE_S = 60.0
-"""A trainer that ran this long was able to start, so the pauses begin anew."""
+"""A trainer that ran this long started successfully, so the restart backoff is reset."""
 ENDS_WITHIN_S = 15.0
 
 _OF_SYSTEMD = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 @contextlib.asynccontextmanager
 async def kept_running(command: Sequence[str]) -> AsyncIterator[None]:
-    """Keep a command running while the context lasts, with growing pauses between starts; nothing if it is empty."""
+    """Keep a command running for the duration of the context, restarting it with backoff. Ignore an empty command."""
     if not command:
         yield
         return
@@ -43,16 +43,16 @@ async def _run(command: Sequence[str]) -> None:
             retry.reset()
         retry.schedule(now)
         pause_s = retry.at - now
-        log.warning("the trainer ended (%s); it is started again in %g s; its own lines above say more", why, pause_s)
+        log.warning("the trainer exited (%s); restarting it in %g s; see its output above", why, pause_s)
         await asyncio.sleep(pause_s)
 
 
 async def _live_once(command: Sequence[str]) -> str:
-    """Run the command to its end; return how it ended. If cancelled, end the process, which may save its work."""
-    # systemd watches the node alone: it must not take a sign of life of the trainer for one of the node.
+    """Run the command and describe how it exited. On cancellation, terminate it and give it time to save its work."""
+    # systemd watches only the node: a watchdog ping from the trainer must not count as one from the node.
     environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
     try:
-        # A session of its own: a Ctrl-C at the terminal is for the node, which then ends the trainer.
+        # Use a separate session, so that Ctrl-C reaches only the node, which then stops the trainer.
         process = await asyncio.create_subprocess_exec(
             *command, stdin=asyncio.subprocess.DEVNULL, start_new_session=True, env=environment
         )

@@ -1,4 +1,4 @@
-"""The composition root: wires one node, from its configuration to its end. The only place that knows all the shells."""
+"""The composition root: builds a node from its configuration and runs it. Only this module creates the services."""
 
 import asyncio
 import contextlib
@@ -61,25 +61,23 @@ from appliance.storage.temp_files import SpoolFile
 from appliance.systemd.journal import JournalHandler
 from appliance.systemd.notify import Notifier
 
-# Passes calls on to a conductor that is made later than its callers.
-
 
 class DispatcherProxy:
-    """What mesh and consensus call: they are made before the conductor, which needs both."""
+    """Forwards callbacks to the dispatcher. The mesh and consensus are created first, because it depends on both."""
 
     def __init__(self) -> None:
         self.target: Dispatcher | None = None
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:
-        """Pass a message on; one that comes before the node is ready is lost, and will be sent again."""
+        """Forward a message. One that arrives before the node is ready is dropped; the sender will retry."""
         if self.target is not None:
             self.target.on_message(peer, message)
 
     def wants(self, peer: NodeName, label: MessageHeaders) -> str | None:
-        """Pass on the mesh's question about a message that begins."""
+        """Forward the mesh's query on whether to receive an incoming message."""
         return "this node is not ready" if self.target is None else self.target.wants(peer, label)
 
-    # Consensus calls nobody before its own task runs, and the conductor is there by then.
+    # Consensus makes no callbacks before its own task runs, and the dispatcher exists by then.
 
     def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
         self._conductor.on_role(role, term, leader)
@@ -134,12 +132,12 @@ async def run(
     """Run a node until ``stop`` is set; while its disk is full, wait for space.
 
     Args:
-        reread: reads the configuration file again, for ``p2pfl-node reload`` and SIGHUP; None: it has no file.
-        journal: where the log goes; its entries get fields of what the node does.
-        trainer: the command that trains for this node, to run as long as the node does; empty: somebody else runs it.
+        load_config: reads the configuration file again, for ``p2pfl-node reload`` and SIGHUP; None without a file.
+        journal: the log handler whose entries get the node's name, role, term and round as fields.
+        trainer: the trainer command to supervise; empty if the trainer is run separately.
 
     Raises:
-        OperatorError: it can't start, or not go on: one sentence that says why and what to do.
+        OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
     outside, notifier = Environment(), Notifier()
     bugs: list[Exception] = []
@@ -166,21 +164,21 @@ async def run(
 
 
 def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> None:
-    """Have an exception that nobody expected end the node: systemd starts it again from what is durable.
+    """Stop the node on any unexpected exception. systemd then restarts it from its durable state.
 
-    An error of the system is not a bug, such as too few file descriptors for new connections: a stranger who opens many
-    can cause it, and must not end the node that way. It is logged once a minute.
+    An OSError, such as running out of file descriptors, is not a bug and is only logged, once a minute. Otherwise an
+    unauthenticated client could stop the node by opening many connections.
     """
     complaints = Throttle(COMPLAINTS_EVERY_S)
 
     def handle(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error, message = context.get("exception"), context.get("message")
         if isinstance(error, Exception) and not isinstance(error, OSError):
-            log.critical("a bug ends this node: %s; report it with the lines below", message, exc_info=error)
+            log.critical("stopping because of a bug: %s; report it with the lines below", message, exc_info=error)
             bugs.append(error)
             stop.set()
         elif complaints.allows((message, str(error)), clock()):
-            todo = "if this goes on, give the node more memory and open files (MemoryMax, LimitNOFILE)"
+            todo = "if this persists, raise the node's memory and open file limits (MemoryMax, LimitNOFILE)"
             log.warning("event loop: %s%s; %s", message, "" if error is None else f" ({error})", todo)
 
     asyncio.get_running_loop().set_exception_handler(handle)
@@ -190,7 +188,7 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
 async def running_node(
     config: Config, outside: Environment, reread: Callable[[], Config]
 ) -> AsyncIterator[RunningNode]:
-    """Wire a node: shells first, then the core that decides, then what drives it."""
+    """Build a node: first the services, then the core, then the dispatcher."""
     clock = outside.clock
     identity = NodeIdentity.load(config.identity, config.node)
     async with contextlib.AsyncExitStack() as stack:
@@ -267,7 +265,7 @@ async def running_node(
         stack.callback(participant_work.give_up)
         await stack.enter_async_context(mesh)
         await stack.enter_async_context(consensus)
-        # Until ``callbacks.target`` is set, nothing may wait: consensus begins to call back when the loop runs next.
+        # Do not await until ``callbacks.target`` is set: consensus starts calling back as soon as the loop runs.
         core = NodeCore(
             node=config.node,
             cluster=config.cluster.name,
@@ -303,15 +301,17 @@ async def running_node(
 
 
 def _trust(shells: Services) -> None:
-    """Another identity or revocation list is in force: use it everywhere, and tell the peers of the list."""
+    """Apply a new identity or CRL to all services, and broadcast the CRLs to the peers."""
     credentials, mesh = shells.credentials, shells.mesh
     mesh.set_identity(credentials.identity, credentials.trust.revoked)
     shells.verifier.set_trust(credentials.trust)
     shells.consensus.introduce()
     for peer, serial in mesh.serials.items():
         if serial in credentials.trust.revoked:
-            todo = f"give it a new one, or remove it: p2pfl-node member remove {peer}"
-            log.warning("the certificate of %s is revoked, so nobody talks to it; %s", peer, todo, extra={"peer": peer})
+            todo = f"issue a new one, or remove the node: p2pfl-node member remove {peer}"
+            log.warning(
+                "the certificate of %s is revoked, so all nodes reject it; %s", peer, todo, extra={"peer": peer}
+            )
     for news in credentials.revocations():
         mesh.broadcast(news)
 
@@ -352,14 +352,14 @@ def _worker(stack: contextlib.AsyncExitStack, make: MakeWorker, name: str) -> Wo
 
     async def close() -> None:
         if not await worker.close(CLOSE_WITHIN_S):
-            log.info("the %s thread did not end within %g s", name, CLOSE_WITHIN_S)
+            log.info("the %s thread did not stop within %g s", name, CLOSE_WITHIN_S)
 
     stack.push_async_callback(close)
     return worker
 
 
 def _finished_update(updates: UpdateStore) -> FinishedUpdate | None:
-    """Return what is known of the kept update; a damaged one is logged and left out."""
+    """Load the pending update's metadata. A corrupt update is logged and ignored."""
     record = updates.get()
     if isinstance(record, Absent):
         if record.damaged:

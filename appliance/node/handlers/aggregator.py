@@ -1,4 +1,4 @@
-"""The aggregator's side of a node: carries out what its core asks for while this node leads."""
+"""Executes the aggregator's actions while this node is the leader."""
 
 import functools
 import logging
@@ -25,22 +25,22 @@ from appliance.rounds import actions
 from appliance.rounds.aggregator_state import AggregationResult
 
 ENVELOPES_WAITING_PER_MEMBER = 4
-"""Envelopes that may wait for the aggregator's thread, per member: more is a flood, and honest senders try again."""
+"""Limit of the aggregator thread's queue, per member. More is treated as a flood; honest senders retry."""
 
 ENVELOPES_REMEMBERED = 4096
 
 MODELS_AT_ONCE, MODELS_PER_S = 4.0, 0.1
-"""Models that a member is sent in each round. An honest one needs one or two, and asks again at growing intervals."""
+"""Rate limit on models served to a member, reset each round. An honest member needs one or two, and backs off."""
 
 log = logging.getLogger(__name__)
 
 
 class AggregatorHandler:
-    """Opens and counts envelopes, makes proposed models, signs statements. Its methods run on the event loop.
+    """Decrypts envelopes, computes and proposes models, and signs leader statements. Runs on the event loop.
 
     Args:
-        hear: lets this node's participant hear a statement to all.
-        pass_on: takes the messages for an exchange.
+        deliver_locally: delivers a broadcast statement to this node's own participant.
+        on_exchange_message: receives decrypted messages that belong to an exchange protocol.
     """
 
     def __init__(
@@ -67,17 +67,17 @@ class AggregatorHandler:
         self._hear = hear
 
     def end(self) -> None:
-        """This node leads no more: drop the keys and sums of its term."""
+        """Drop the term's keys and sums after this node has lost leadership."""
         self._errands.on_aggregator(self._work.end, ignore)
 
     def open(self, peer: NodeName, envelope: memoryview) -> None:
-        """An envelope for the leader came. Raises RemoteError if too many wait already.
+        """Decrypt an envelope addressed to the leader. Raises RemoteError if the queue is full.
 
-        An envelope that a peer delivers again is dropped: its connection broke, or it wants to keep this node busy.
+        Duplicates from the same peer are dropped: they follow a broken connection, or are meant to waste CPU time.
         """
         if self._shells.aggregator.backlog >= ENVELOPES_WAITING_PER_MEMBER * (len(self._shells.mesh.peers) + 1):
-            raise RemoteError("more envelopes came than can be opened")
-        # For each peer apart: else a peer could deliver a salt first, to have another peer's envelope dropped.
+            raise RemoteError("too many envelopes are waiting to be decrypted")
+        # Deduplicate per peer. Otherwise a peer could submit a salt first to get another peer's envelope dropped.
         if not self._seen.first(peer, peer.encode() + parse_header(envelope).salt):
             return
         self._errands.on_aggregator(
@@ -87,7 +87,7 @@ class AggregatorHandler:
         )
 
     def _not_opened(self, peer: NodeName, error: Exception) -> None:
-        """An envelope could not be opened: its sender's fault, or a lack of space, which another leader may have."""
+        """Report the error. If it is local, such as a full disk, fail the round: another leader may succeed."""
         self._errands.envelope_failed(peer, error)
         if not isinstance(error, RemoteError):
             open_now = self._core.term, self._core.studies.next_round
@@ -99,7 +99,7 @@ class AggregatorHandler:
                 self._sending_for = self._core.studies.next_round
                 self._models_sent = KeyedRateLimiter(MODELS_PER_S, MODELS_AT_ONCE)
             if not self._models_sent.admits(peer, self._now()):
-                self._errands.refused(f"a request for a model by {peer}", "it has asked for many in this round")
+                self._errands.refused(f"a model request from {peer}", "too many requests in this round")
                 return
             serve = functools.partial(self._work.serve, content)
             self._errands.on_aggregator(serve, functools.partial(self._outbound.answer, peer))
@@ -107,7 +107,6 @@ class AggregatorHandler:
         self._pass_on(peer, content)
 
     def perform(self, action: actions.LeadingAction) -> None:
-        """Carry out an action of the aggregator's core."""
         work = self._work
         match action:
             case actions.BroadcastStatement():
@@ -131,12 +130,12 @@ class AggregatorHandler:
                 assert_never(action)
 
     def _say(self, action: actions.BroadcastStatement) -> None:
-        """Sign and send; what a leader says to itself needs no signature."""
+        """Sign and send a statement, with the proposed model attached if requested. The local copy is not signed."""
         statement = action.statement
         if not action.with_body or not isinstance(statement, ModelProposal):
             self._send_signed(action, b"")
             return
-        if statement.kind == "sum":  # noise: nobody can read it yet
+        if statement.kind == "sum":  # still masked, so it needs no encryption
             self._send_signed(action, self._shells.models.view(statement.digest))
             return
         seal = functools.partial(self._work.seal_proposed, statement.digest)

@@ -1,4 +1,4 @@
-"""What the two sides of a node call when something follows from their work."""
+"""Callback types and helpers that the handlers share."""
 
 from collections.abc import Callable, Iterable
 
@@ -9,20 +9,17 @@ from appliance.protocol.messages import LeaderStatement
 from appliance.rounds.actions import Action
 
 CarryOut = Callable[[Iterable[Action]], None]
-"""Takes the actions that follow from an event."""
+"""Executes the actions that the core returned for an event."""
 
 Hear = Callable[[LeaderStatement], None]
-"""Lets this node itself hear what it says to all."""
+"""Delivers a statement that this node broadcasts to the node itself."""
 
 
 def ignore(_: object) -> None:
-    """Nothing follows from this work."""
-
-
-# Models that turn out to be lost.
+    """Discard a job's result."""
 
 
 def look_for(digest: Digest, core: NodeCore, shells: Services) -> None:
-    """Have a model asked for again if it was found damaged, and so removed, by work that has just failed."""
+    """Tell the core if a failed job found a model corrupt and removed it, so that the model is fetched again."""
     if not shells.models.has(digest):
         core.models_dropped(frozenset({digest}))

@@ -1,4 +1,4 @@
-"""Connects the validator to consensus: supplies this node's observations, and acts on entries that nobody signs."""
+"""Connects the validator to consensus: supplies this node's observations, and reacts to stalled entries."""
 
 import logging
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from appliance.validation.validator import is_well_formed, validate
 
 FETCH_EVERY_S = 5.0
 COMMIT_TIMEOUT_S = 15.0
-"""In addition to the time for two transfers of a model. After it the leader is replaced, and its successor drops the
+"""Added to the time for two model transfers. After this timeout the leader is replaced, and its successor drops the
 entries that have no quorum certificate."""
 REPORT_AFTER_S = 5.0
 LOG_INTERVAL_S = 60.0
@@ -31,10 +31,10 @@ log = logging.getLogger(__name__)
 
 
 class ValidationHandler:
-    """Its methods run on the event loop.
+    """Validates the leader's entries before this node signs them. Runs on the event loop.
 
     Args:
-        fetch: begins to get a model's bytes from the leader.
+        fetch: starts fetching a model from the leader.
     """
 
     def __init__(
@@ -61,11 +61,11 @@ class ValidationHandler:
         self._stalled_since = shells.clock()
 
     def accepts(self, data: bytes) -> bool:
-        """As ``Application.accepts``."""
+        """Implement ``StateMachine.accepts``."""
         return is_well_formed(data, self.has_signed)
 
     def has_signed(self, demanded: SignedRequest) -> bool:
-        """Tell whether a request is signed by the site in whose name it is made."""
+        """Return whether a request is signed by the site that it names as its author."""
         try:
             check(demanded, self._shells.credentials.trust, self._cluster.name)
         except RemoteError:
@@ -76,11 +76,11 @@ class ValidationHandler:
         return is_current(demanded, self._shells.credentials.trust, self._shells.wall())
 
     def may_propose(self, demanded: SignedRequest) -> bool:
-        """Tell whether followers can be expected to accept a request's signature."""
+        """Return whether followers can be expected to accept a request's signature."""
         return self.has_signed(demanded) and self._is_current(demanded)
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        """As ``Application.validate``."""
+        """Implement ``StateMachine.validate``."""
         core, now = self._core, self._shells.clock()
         local = Observations(
             node=core.node,
@@ -101,7 +101,7 @@ class ValidationHandler:
         if objection is not None and not objection.is_invalid:
             self._fetch_missing(proposal, objection.index, now)
         elif objection is not None and self._logged.allows(proposal.term, now):
-            text = "this node rejects entry %d of the leader %s: %s"
+            text = "rejecting entry %d from leader %s: %s"
             log.warning(text, objection.index, proposal.leader, objection.reason, extra={"peer": proposal.leader})
         return objection
 
@@ -133,7 +133,7 @@ class ValidationHandler:
             self._shells.consensus.restore_lease()
         elif is_late and self._core.leader == self._core.node:
             self._stalled_since = now
-            log.warning("too few members sign entry %d, so this node resigns; see their logs", position[1] + 1)
+            log.warning("resigning: too few members signed entry %d; see their logs", position[1] + 1)
             self._errands.keep(self._resign())
 
     async def _resign(self) -> None:
@@ -141,11 +141,11 @@ class ValidationHandler:
 
     @property
     def faults(self) -> dict[str, str]:
-        """Why this node does not sign, for ``status``."""
+        """The reason why this node is not signing an entry, if any, for ``status``."""
         if self._objection is None:
             return {}
         objection = self._objection[1]
         if not objection.is_invalid and self._shells.clock() - self._stalled_since < REPORT_AFTER_S:
             return {}
-        text = f"this node does not sign entry {objection.index} of the leader {self._core.leader}: {objection.reason}"
+        text = f"this node is not signing entry {objection.index} from leader {self._core.leader}: {objection.reason}"
         return {"validation": text}

@@ -1,4 +1,4 @@
-"""The participant's side of a node: carries out what its core asks for, and passes the results back."""
+"""Executes the participant's actions and reports the results to the core."""
 
 import functools
 import logging
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class ParticipantHandler:
-    """Trains, seals and delivers; opens answers and proposed models. Its methods run on the event loop."""
+    """Runs local training, fetches models, and decrypts replies and proposed models. Runs on the event loop."""
 
     def __init__(
         self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
@@ -39,26 +39,26 @@ class ParticipantHandler:
         self._fails_in: StudyName | None = None
 
     def tick(self) -> None:
-        """Forget the fault of a study once this site takes no part in it."""
+        """Clear a study's training fault once this site is excluded from that study."""
         if self._fails_in and self._core.studies.keeps_out(self._fails_in, self._core.node):
             self._fails_in = None
             self._errands.faults.pop("training", None)
 
     def lineage_went_on(self) -> None:
-        """A round is committed: its proposed model is of no use any more."""
+        """Drop the buffered proposal, which is obsolete once a round is committed."""
         self._proposed_body = None
 
     def heard(self, statement: LeaderStatement, body: memoryview) -> None:
-        """Keep a proposed model's sealed bytes, if the leader sends them."""
+        """Buffer the body of a model proposal, if the leader attached one."""
         if statement.leader == self._core.leader and isinstance(statement, ModelProposal) and body:
             self._proposed_body = statement, body
 
     def awaits(self, key_id: bytes) -> bool:
-        """Tell whether an envelope is an answer to this node."""
+        """Return whether ``key_id`` is one of this node's outstanding reply keys."""
         return key_id in self._work.reply_keys
 
     def open_answer(self, peer: NodeName, envelope: memoryview, key_id: bytes) -> None:
-        """An answer came: a receipt, or a model."""
+        """Decrypt a reply, which holds a receipt or a model."""
         self._errands.aside(
             functools.partial(self._work.open_answer, envelope, key_id),
             self._answered,
@@ -66,13 +66,12 @@ class ParticipantHandler:
         )
 
     def perform(self, action: actions.ParticipatingAction) -> None:
-        """Carry out an action of the participant's core."""
         work = self._work
         match action:
             case actions.FetchModel(digest):
                 self._fetch(digest)
             case actions.DiscardUpdate():
-                # On the thread that trains, so that this update's residual is settled before there is another update.
+                # Run on the training thread, so that this update's residual is settled before the next update exists.
                 forget = functools.partial(work.forget, action.update_id, action.key_id)
                 self._shells.participant.submit(forget, ignore, functools.partial(self._errands.failed, "state"))
             case actions.StoreProposed():
@@ -88,17 +87,17 @@ class ParticipantHandler:
             case _:
                 assert_never(action)
 
-    # Without the leader's key nothing can be sealed. The core asks again once the leader has announced one.
+    # Encryption needs the leader's key. The core retries once the leader has announced one.
 
     def _fetch(self, digest: Digest) -> None:
         announcement = self._core.participant.announcement
         if announcement is not None:
-            log.debug("asking the leader for model %s", short(digest))
+            log.debug("requesting model %s from the leader", short(digest))
             request = functools.partial(self._work.seal_request, digest, announcement)
             self._errands.aside(request, self._request_sealed, self._seal_failed)
         elif live := sorted(self._shells.consensus.live_peers() & frozenset(self._shells.mesh.peers)):
-            # The leader has committed nothing yet, and perhaps can't until this node has the model and signs for it.
-            # Not every node has it, and the leader may lack it, too. So this asks a random node each time.
+            # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
+            # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
             peer = live[self._shells.random(1)[0] % len(live)]
             want = functools.partial(self._work.want_model, digest)
             self._errands.aside(want, functools.partial(self._shells.mesh.send, peer))
@@ -108,12 +107,12 @@ class ParticipantHandler:
         self._outbound.send_request(sealed)
 
     def _seal_failed(self, error: Exception) -> None:
-        """The leader may have a kind of key that this node does not allow: the operator has to know."""
+        """Report a fault: the leader may use a key type that this node does not allow."""
         self._errands.failed("envelopes", error)
 
     def _train(self, action: actions.Train) -> None:
         found = self._core.studies.by_name.get(action.study)
-        if found is None:  # deleted just now
+        if found is None:  # the study was just deleted
             self._carry_out(self._core.participant.training_stopped(self._now()))
             return
         first = found.first
@@ -121,7 +120,9 @@ class ParticipantHandler:
         order = WorkOrder(action.kind, action.round, action.base, found.study, *learned)
         assignment = self._work.assign(order)
         if (action.round, action.base) == self._trained_for:
-            log.info("training for round %d again: its update was lost", action.round, extra={"round": action.round})
+            log.info(
+                "repeating training for round %d: the update was lost", action.round, extra={"round": action.round}
+            )
         else:
             log.debug("training for round %d", action.round, extra={"round": action.round})
         self._shells.participant.submit(
@@ -161,7 +162,7 @@ class ParticipantHandler:
         held, self._proposed_body = self._proposed_body, None
         unreadable = functools.partial(self._proposed_unreadable, digest)
         if held is None or held[0].digest != digest:
-            unreadable(RemoteError("its body has not come"))
+            unreadable(RemoteError("the proposal's body has not arrived"))
             return
         key = b"" if held[0].kind == "sum" else self._round_key
         store = functools.partial(self._work.store_proposed, held[1], key, digest)
@@ -181,7 +182,7 @@ class ParticipantHandler:
 
 
 def _absence(error: Exception) -> Absence:
-    """Return what the other sites are told of a failure; its text stays here."""
+    """Map a failure to the absence reason that other sites see. The error text stays on this node."""
     if isinstance(error, StateError):
         return "disk" if isinstance(error, DiskFullError) else "storage"
     return "privacy" if isinstance(error, PrivacyError) else "task"

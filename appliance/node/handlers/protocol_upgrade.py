@@ -1,4 +1,4 @@
-"""Commits the entry with which a protocol's rules begin: in a new cluster, or once all members have signed it."""
+"""Commits the entry that activates a protocol version: at cluster bootstrap, or once all members have signed it."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ RETRY_INTERVAL_S = 0.5
 
 
 class ProtocolUpgradeHandler:
-    """Its methods run on the event loop."""
+    """Proposes protocol versions and collects the members' signatures for an upgrade. Runs on the event loop."""
 
     def __init__(
         self,
@@ -43,21 +43,21 @@ class ProtocolUpgradeHandler:
 
     @property
     def is_founding(self) -> bool:
-        """Whether the log of this new cluster does not state its protocol yet."""
+        """Whether this is a new cluster whose log does not state a protocol version yet."""
         return self._core.studies.awaits_protocol(self._cluster.founding_protocol)
 
     def found(self) -> None:
-        """As the leader of a new cluster, propose its protocol."""
+        """Propose the initial protocol version if this node leads a new cluster."""
         if self.is_founding and self._core.is_leading and self._proposed_in != self._core.term:
             self._proposed_in = self._core.term
             self._errands.keep(self._found())
 
     async def _found(self) -> None:
-        with contextlib.suppress(OperatorError):  # it is in the log already
+        with contextlib.suppress(OperatorError):  # already in the log
             await self._propose(ProtocolUpgrade(self._cluster.founding_protocol, {}))
 
     async def finalize(self) -> bool:
-        """As the leader, collect all members' signatures and propose the upgrade; False if leadership has moved.
+        """On the leader: collect all members' signatures and propose the upgrade. Return False if leadership is lost.
 
         Raises:
             OperatorError: a member has not signed.
@@ -72,7 +72,7 @@ class ProtocolUpgradeHandler:
                 self._proposed_in = term
                 return await self._propose(ProtocolUpgrade(PROTOCOL, {n: self._signatures[n] for n in sorted(members)}))
             if self._shells.clock() >= end:
-                raise OperatorError(f"no signature of {listed(missing)}: upgrade and start each member, or remove it")
+                raise OperatorError(f"no signature from {listed(missing)}: upgrade and start each member, or remove it")
             for node in sorted(missing):
                 self._shells.mesh.send(node, UpgradeWanted(term, PROTOCOL))
             await asyncio.sleep(RETRY_INTERVAL_S)
@@ -88,7 +88,7 @@ class ProtocolUpgradeHandler:
         return place is not None
 
     def on_message(self, peer: NodeName, message: UpgradeWanted | UpgradeSigned) -> None:
-        """Sign for the leader, or keep a member's signature. Raises RemoteError on an invalid one."""
+        """Sign at the leader's request, or record a member's signature. Raises RemoteError if that is invalid."""
         if message.term != self._core.term:
             return
         if isinstance(message, UpgradeWanted):
@@ -98,7 +98,7 @@ class ProtocolUpgradeHandler:
         request = read_demand(message.signed)
         expected = peer, AcceptProtocol(PROTOCOL, message.term)
         if (request.by, request.change) != expected or not self._is_signed(message.signed):
-            raise RemoteError("upgrade: not the sender's signature of this protocol")
+            raise RemoteError("upgrade: not a valid signature of the sender for this protocol version")
         self._signatures[peer] = message.signed
 
     def _sign(self, term: Term) -> SignedRequest:

@@ -1,4 +1,7 @@
-"""Operators' requests to the leader: passed on by any node, repeated until the leader answers, and done once."""
+"""Operator requests: any node forwards them to the leader and retries until it replies. Each is executed once.
+
+Also holds the checks that reject a membership change before it reaches consensus.
+"""
 
 import asyncio
 import logging
@@ -44,11 +47,9 @@ from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.studies import ANSWERS_KEPT
 from appliance.validation.membership import may_remove
 
-# Which nodes belong to the cluster, for operators, and which changes of that are refused before consensus is asked.
-
 
 def members_view(membership: Membership, cluster: Cluster) -> MembersView:
-    """Return a membership with where each node is reached."""
+    """Return the voters and learners with their addresses."""
     members = members_of(membership, cluster)
     return MembersView(
         {name: members[name] for name in membership.voters}, {name: members[name] for name in membership.learners}
@@ -56,29 +57,29 @@ def members_view(membership: Membership, cluster: Cluster) -> MembersView:
 
 
 def belongs(node: NodeName, latest: Collection[NodeName], committed: Membership) -> bool:
-    """Tell whether a node is a member: it becomes one as soon as its log says so, and leaves only by a commit.
+    """Return whether a node is a member. An addition counts once it is in the log, a removal once it is committed.
 
-    Where no membership is committed, as on a node that is to join, ``latest`` is what it was configured with.
+    While no membership is committed, as on a joining node, ``latest`` holds the configured members.
     """
     return bool(committed.names) and (node in latest or node in committed.names)
 
 
 def check_addition(node: NodeName, member: Member, present: MembersView) -> None:
-    """Refuse a node at the address of another one. Raises OperatorError."""
+    """Raise OperatorError if another member already has the new node's address."""
     for name, other in {**present.voters, **present.learners}.items():
         if name != node and (member.host, member.mesh_port) == (other.host, other.mesh_port):
-            raise OperatorError(f"{node} can't be at {member.host}, mesh port {member.mesh_port}: {name} is there")
+            raise OperatorError(f"{node} can't use {member.host}, mesh port {member.mesh_port}: {name} already does")
 
 
 def check_removal(node: NodeName, present: MembersView, studies: Iterable[Study]) -> None:
-    """Refuse a removal that leaves fewer nodes than a training or waiting study needs. Raises OperatorError."""
+    """Raise OperatorError if the removal leaves fewer nodes than a training or waiting study needs."""
     left = len(present.voters.keys() - {node})
     for study in studies if node in present.voters else ():
         needed = study.updates_needed(left)
         if left < needed:
             raise OperatorError(
-                f"without {node} there would be {left} nodes, and the study {study.name} needs {needed} updates "
-                f"in each round; stop it before: p2pfl-node study stop {study.name}"
+                f"removing {node} would leave {left} nodes, but study {study.name} needs {needed} updates "
+                f"per round; stop it first: p2pfl-node study stop {study.name}"
             )
 
 
@@ -86,16 +87,16 @@ AGAIN_S = 2.0
 ANSWERED_WITHIN_S = 30.0
 LOOK_S = 0.05
 WAITING_AT_ONCE = 100
-"""Requests of peers that this leader works on. More is a flood, and honest nodes ask again."""
+"""Limit on the requests that the leader processes concurrently. More are dropped; honest nodes retry."""
 
 log = logging.getLogger(__name__)
 
 
 class RequestHandler:
-    """Asks the leader, and answers as the leader. Its methods run on the event loop.
+    """Forwards requests to the leader, and executes them on the leader. Runs on the event loop.
 
     Args:
-        roll_back: begins a rollback to an earlier model; raises OperatorError.
+        roll_back: starts a rollback to an earlier model; raises OperatorError.
     """
 
     def __init__(
@@ -126,10 +127,10 @@ class RequestHandler:
         self._done: dict[RequestId, str] = {}
 
     async def ask(self, request: Request, id_: RequestId | None = None) -> None:
-        """Have the leader carry out a request.
+        """Submit a request to the leader and wait for the result.
 
         Raises:
-            OperatorError: it can't be done, or nobody knows whether it is done.
+            OperatorError: the request was rejected, or its outcome is unknown.
         """
         self._protocols.check(request)
         request_id = id_ or self._shells.random(16)
@@ -149,7 +150,7 @@ class RequestHandler:
                 was_sent |= self._send(request_id, request)
                 await asyncio.wait([answer], timeout=AGAIN_S)
                 if request == RemoveMember(self._core.node) and not self._core.is_member:
-                    return  # the leader does not talk to this node any more
+                    return  # the leader sends no reply to a removed node
                 if answer.done():
                     if answer.result():
                         raise OperatorError(answer.result())
@@ -158,14 +159,14 @@ class RequestHandler:
         finally:
             del self._answers[request_id]
         if not was_sent:
-            raise OperatorError("there is no leader now, so it was not done; see p2pfl-node status")
+            raise OperatorError("there is no leader, so the request was not executed; see p2pfl-node status")
         raise OperatorError(
-            f"the leader has not answered within {ANSWERED_WITHIN_S:g} s, so it may still be done; look before you try "
-            "again"
+            f"the leader did not reply within {ANSWERED_WITHIN_S:g} s; the request may still take effect, so check "
+            "before retrying"
         )
 
     async def _here(self, id_: RequestId, request: Request | Change, end: float) -> None:
-        """Wait until this node has the result, too: an operator may ask for a started study at once."""
+        """Wait until this node has applied the result, so that an operator's next query sees it (read-your-writes)."""
         while (self._is_to_sign(request) or isinstance(request, EnableBft | Finalize)) and self._shells.clock() < end:
             if isinstance(request, Finalize) and self._core.studies.protocol >= PROTOCOL:
                 return
@@ -183,7 +184,7 @@ class RequestHandler:
         return isinstance(request, Change)
 
     def tick(self) -> None:
-        """As a learner, ask to become a voter. The leader promotes this node once it has caught up."""
+        """On a learner: request promotion to voter. The leader grants it once this node has caught up."""
         node, studies = self._core.node, self._core.studies
         if studies.protocol < SIGNED_CHANGES or node in studies.authorized.promotions:
             return
@@ -192,7 +193,7 @@ class RequestHandler:
             self._send(self._shells.random(16), Promote())
 
     def _send(self, id_: RequestId, request: Request | Change) -> bool:
-        """Ask the leader; tell whether there is one."""
+        """Send a request to the leader. Return False if there is none, or if this node is not a member."""
         leader = self._core.leader
         if leader is None or not self._core.is_member:
             return False
@@ -213,11 +214,11 @@ class RequestHandler:
         return sign(demand, self._shells.credentials.identity, self._cluster.name)
 
     def begin(self, action: SubmitRequest) -> None:
-        """Carry out what the core asks for; the core asks again if nothing comes of it."""
+        """Send a request of the core without waiting for the reply. The core retries if it has no effect."""
         self._send(action.id, action.change)
 
     def take(self, peer: NodeName, message: ForwardedRequest | ForwardedReply) -> None:
-        """A peer asks this node as the leader, or answers as the leader."""
+        """Handle a request forwarded to this leader, or the leader's reply."""
         if isinstance(message, ForwardedRequest):
             self._asked(peer, message)
         elif peer == self._core.leader:
@@ -229,24 +230,24 @@ class RequestHandler:
             answer.set_result(message.refusal)
 
     def _asked(self, peer: NodeName, message: ForwardedRequest) -> None:
-        # What is being done already is not begun again.
+        # Ignore retries of a request that is still in progress.
         if self._core.is_leading and message.id not in self._at_work and len(self._at_work) < WAITING_AT_ONCE:
             self._at_work.add(message.id)
             self._errands.keep(self._work(peer, message))
 
     async def _work(self, peer: NodeName, message: ForwardedRequest) -> None:
-        refusal = self._done.get(message.id)  # the answer got lost
+        refusal = self._done.get(message.id)  # present if the earlier reply was lost
         try:
             if refusal is None and await self._settled(lambda: None if self._upgrade.is_founding else "") == "":
                 refusal = await self._do(peer, message)
         except StateError:
-            pass  # of consensus, which says itself what is wrong, and ends this node
+            pass  # raised by consensus, which reports the error itself and stops this node
         except OperatorError as error:
             refusal = str(error)[:300]
         finally:
             self._at_work.discard(message.id)
         if refusal is None:
-            return  # leadership has moved: the node asks the next leader, which knows what was done
+            return  # leadership was lost: the sender retries with the next leader, which knows what was committed
         self._done[message.id] = refusal
         if len(self._done) > ANSWERS_KEPT:
             del self._done[next(iter(self._done))]
@@ -256,16 +257,16 @@ class RequestHandler:
             self._shells.mesh.send(peer, ForwardedReply(message.id, refusal))
 
     async def _do(self, by: NodeName, message: ForwardedRequest) -> str | None:
-        """Return why a request can't be done; empty once it is committed; None if this node can't say.
+        """Execute a request. Return the rejection reason, "" once it is committed, or None if the outcome is unknown.
 
-        A leader before this one may have done it. Raises OperatorError.
+        A previous leader may have executed it already. Raises OperatorError.
         """
         id_, request = message.id, message.request
         is_new = id_ not in self._core.studies.answers
         if isinstance(request, SignedRequest):
             return await self._demanded(by, id_, request, is_new=is_new)
         if is_new:
-            self._protocols.check(request)  # here too: the node that asks may know less of the others
+            self._protocols.check(request)  # check again: the sender may know less about the other members
         consensus = self._shells.consensus
         match request:
             case RollBack(version):
@@ -281,27 +282,27 @@ class RequestHandler:
                     await consensus.guard()
                 return await self._settled(lambda: "" if consensus.status().membership.guarded else None)
             case _:
-                return "this must be signed by the site that asks"
+                return "this request must be signed by the requesting site"
 
     async def _demanded(self, by: NodeName, id_: RequestId, demanded: SignedRequest, *, is_new: bool) -> str | None:
-        """Do what a site has signed; see ``_do``."""
+        """Execute a signed request. Returns the same values as ``_execute``."""
         demand = read_demand(demanded)
         if (demand.request, demand.by) != (id_, by) or not self._signing.may_propose(demanded):
-            return "the site that asks has not signed this, or its certificate is revoked or expired"
+            return "the requesting site's signature is invalid, or its certificate is revoked or expired"
         if is_new:
             self._protocols.check(demand.change)
         if isinstance(demand.change, StartStudy) and (problem := problem_of(demand.change.study)):
-            return problem  # before it is in everybody's log
+            return problem  # reject it before it is replicated
         if isinstance(demand.change, AddMember):
             is_pending = self._check_addition(demand.change)
             refusal = await self._commit(id_, demanded, is_new=is_new) if is_pending else ""
             return await self._add(demand.change) if refusal == "" else refusal
         if isinstance(demand.change, AuthorizeRollback) and is_new:
-            self._core.rollback_target(demand.change.version)  # or the log would allow a rollback that was refused
+            self._core.rollback_target(demand.change.version)  # or the log would authorize a rejected rollback
         if not isinstance(demand.change, RemoveMember):
             return await self._commit(id_, demanded, is_new=is_new)
         node, wanted = demand.change.node, demand.change.wanted
-        # One at a time: if a site took its demand back between the count and the removal, nobody would sign that.
+        # Serialize removals: if a site withdrew its request between the count and the removal, no node would sign it.
         async with self._removing:
             if is_new and wanted:
                 self._check_removal(node)
@@ -322,12 +323,12 @@ class RequestHandler:
         return await self._settled(lambda: "" if self._core.studies.protocol >= PROTOCOL else None)
 
     def _check_addition(self, request: AddMember) -> bool:
-        """Tell whether the node is yet to be added. Raises OperatorError if it can't be."""
+        """Return whether the node still has to be added. Raises OperatorError if it can't be."""
         present = members_view(self._shells.consensus.status().membership, self._cluster)
         check_addition(request.node, request.member, present)
         known = {**present.voters, **present.learners}.get(request.node)
         if known not in (None, request.member):
-            raise OperatorError(f"{request.node} is a member of the cluster already")
+            raise OperatorError(f"{request.node} is already a member of the cluster")
         return known is None
 
     async def _add(self, request: AddMember) -> str | None:
@@ -344,7 +345,7 @@ class RequestHandler:
         check_removal(node, members_view(membership, self._cluster), waiting)
 
     async def _remove(self, node: NodeName) -> str | None:
-        """Remove a member, if enough sites want that by now."""
+        """Remove a member if enough sites have requested it."""
         consensus = self._shells.consensus
         membership = consensus.status().membership
         if node not in membership.names or not may_remove(node, self._core.studies.removals.get(node, ()), membership):
@@ -353,7 +354,7 @@ class RequestHandler:
         return await self._settled(lambda: None if node in consensus.status().membership.names else "")
 
     async def _settled(self, find: Callable[[], str | None]) -> str | None:
-        """Wait until there is an answer; None if this node stops leading before."""
+        """Poll until there is a result. Return None if this node loses leadership first."""
         term = self._core.term
         while (answer := find()) is None:
             if self._core.term != term or not self._core.is_leading:
@@ -365,5 +366,5 @@ class RequestHandler:
         under_way = self._core.aggregator.rollback
         if not self._core.is_leading or (under_way is not None and under_way.request == id_):
             return None
-        given_up = f"the rollback was given up: see the log of {self._core.node}, and try again"
+        given_up = f"the rollback was aborted: see the log of {self._core.node}, then retry"
         return self._core.studies.answers.get(id_, given_up)

@@ -1,4 +1,7 @@
-"""Envelopes on their way to the leader, along a stem, and answers on their way back, as the study's delivery says."""
+"""Handlers for the ``sealed`` exchange, in which each update is encrypted to the leader and sent anonymously.
+
+``EnvelopeSender`` routes envelopes to the leader (Crowds) and replies back, according to the study's delivery mode.
+"""
 
 import asyncio
 import functools
@@ -22,10 +25,10 @@ from appliance.storage.checksummed import Absent
 
 
 class EnvelopeSender:
-    """Sends envelopes, this node's own and those that peers hand on. Its methods run on the event loop.
+    """Sends this node's envelopes and forwards those of its peers. Runs on the event loop.
 
     Args:
-        random: chooses ways and moments; unpredictable for others.
+        random: chooses routes and delays; must be unpredictable to other nodes.
     """
 
     def __init__(
@@ -43,18 +46,18 @@ class EnvelopeSender:
 
     @property
     def _is_direct(self) -> bool:
-        """Whether an envelope goes to its recipient alone, as the study of the open round says."""
+        """Whether the current study sends envelopes only to their recipient, rather than by broadcast."""
         study = self._core.present_study
         return study is None or study.delivery.mode == "direct"
 
     @property
     def leader_key_id(self) -> bytes:
-        """The id of the leader's key: only envelopes for this key are passed on. Empty without a leader."""
+        """The id of the leader's key, or empty without one. Only envelopes for this key are forwarded."""
         announcement = self._core.participant.announcement
         return b"" if announcement is None else announcement.key_id
 
     def send_update(self, within_s: float, sealed: EnvelopeMessage | None) -> None:
-        """Send an update on its way at a random moment within a time, which says little about whose it is."""
+        """Send an update after a random delay of up to ``max_delay_s``, so that timing says little about its author."""
         if sealed is not None:
             self._errands.keep(self._send_update(sealed, self._random.uniform(0.0, within_s)))
 
@@ -66,34 +69,34 @@ class EnvelopeSender:
             self._go(sealed, self._stem.begin(self._relays()))
 
     def hand_on(self, message: RelayedEnvelope) -> None:
-        """A peer handed an envelope on.
+        """Forward an envelope that a peer relayed to this node.
 
-        An envelope for an earlier leader is dropped: its author notices, and seals it again.
+        An envelope for a previous leader is dropped; its author notices and encrypts the update again.
 
         Raises:
-            RemoteError: it is not for a leader, or was here too often.
+            RemoteError: it is not an update for a leader, or it has passed through this node too often.
         """
         header = parse_header(message.envelope)
         if header.kind is not EnvelopeKind.TO_LEADER:
-            raise RemoteError("passes on an envelope that is not for the leader")
+            raise RemoteError("forwarded an envelope that is not addressed to the leader")
         if len(message.envelope) < padded_length(1):
-            # A request for a model, which its author must send itself: the leader counts whose requests they are.
-            raise RemoteError("passes on something that is not an update")
+            # A model request must come directly from its author, because the leader limits these requests per peer.
+            raise RemoteError("forwarded an envelope that is not an update")
         sealed = EnvelopeMessage(message.envelope)
         if self._core.leader == self._core.node:
-            self._shells.mesh.send(self._core.node, sealed)  # this node has become the leader since the peer chose it
+            self._shells.mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
         elif self._is_for_leader(header):
             way = self._stem.arrived(header.salt, self._relays())
             if way is None:
-                raise RemoteError("passes on one envelope again and again")
+                raise RemoteError("forwarded the same envelope too often")
             self._go(sealed, way)
 
     def send_request(self, sealed: EnvelopeMessage) -> None:
-        """Send a request for a model. That a node lacks one is no secret, so the request takes the short way."""
+        """Send a model request without anonymous routing: it is no secret that a node lacks a model."""
         self._deliver(sealed)
 
     def answer(self, peer: NodeName, sealed: EnvelopeMessage | None) -> None:
-        """Send a model to the peer that delivered the request for it; in ``broadcast``, to all."""
+        """Send a model to the peer that delivered the request, or to all nodes in ``broadcast`` mode."""
         if sealed is None:
             return
         if self._is_direct:
@@ -102,7 +105,7 @@ class EnvelopeSender:
             self.broadcast(sealed)
 
     def broadcast(self, sealed: EnvelopeMessage | None) -> None:
-        """Send an envelope to all nodes, this one too: only the node that it is for can open it."""
+        """Send an envelope to all nodes, including this one. Only its recipient can decrypt it."""
         if sealed is not None:
             self._shells.mesh.broadcast(sealed)
             self._shells.mesh.send(self._core.node, sealed)
@@ -115,8 +118,9 @@ class EnvelopeSender:
             self._deliver(sealed)
 
     def _go_elsewhere(self, sealed: EnvelopeMessage, tried: frozenset[NodeName]) -> None:
-        """The chosen peer can't be reached, perhaps because it died just now: choose another one. Else the author would
-        wait for the receipt in vain, and then for its turn to send again.
+        """Choose another hop because the chosen peer is unreachable, for example after a crash.
+
+        Otherwise the author would wait in vain for a receipt, and then for its next retry.
         """
         if self._is_for_leader(parse_header(sealed.envelope)):
             self._go(sealed, self._stem.begin(self._relays() - tried), tried)
@@ -128,7 +132,7 @@ class EnvelopeSender:
             self._shells.mesh.send(self._core.leader, sealed)
 
     def _relays(self) -> frozenset[NodeName]:
-        """Return the nodes that an envelope may go along: live members, without the leader."""
+        """Return the candidate hops: all live members except the leader."""
         live = self._shells.consensus.live_peers() & frozenset(self._shells.mesh.peers)
         return (live | {self._core.node}) - {self._core.leader or ""}
 
@@ -136,11 +140,8 @@ class EnvelopeSender:
         return header.key_id == self.leader_key_id
 
 
-# The leader's side of a sealed round: its keys, the members' tokens, and the updates that were opened.
-
-
 class SealedAggregatorHandler:
-    """Its methods run on the event loop."""
+    """The aggregator's side of a sealed round: keys, blind tokens and decrypted updates. Runs on the event loop."""
 
     def __init__(
         self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
@@ -153,15 +154,15 @@ class SealedAggregatorHandler:
         self._carry_out = carry_out
 
     def opened(self, update: actions.OpenedUpdate) -> None:
-        """An envelope held an update."""
-        # An update of an earlier round was sent twice, or by a node that was started again: only its author is told.
+        """Pass a decrypted update to the aggregator."""
+        # An update for a past round is a duplicate or comes from a restarted node, so only its author is told.
         if update.refusal and update.round >= self._core.studies.next_round:
-            # Without the peer that delivered it: whose an update is must not be found in a log.
+            # Omit the delivering peer: the log must not reveal an update's author.
             self._errands.refused("an update", update.refusal)
         self._carry_out(self._core.aggregator.take(update, self._now()))
 
     def take(self, member: NodeName, wanted: TokenRequest) -> None:
-        """A member asks for its token."""
+        """Handle a member's request for a blind token."""
         if member in self._core.aggregator.electorate.members:
             asked, of = actions.TokenRequested(member, wanted.blinded), (wanted.term, wanted.round)
             self._carry_out(self._core.aggregator.take(asked, self._now(), of=of))
@@ -169,7 +170,6 @@ class SealedAggregatorHandler:
     def perform(
         self, action: actions.StartCollecting | actions.SignToken | actions.CountUpdate | actions.SendReceipt
     ) -> None:
-        """Carry out an action of the leader's side."""
         work = self._work
         match action:
             case actions.StartCollecting(term, agenda):
@@ -202,7 +202,7 @@ class SealedAggregatorHandler:
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:
         def failed(error: Exception) -> None:
             if isinstance(error, RemoteError):
-                self._errands.refused(f"a token for {member}", error.reason)
+                self._errands.refused(f"a token request from {member}", error.reason)
             else:
                 self._errands.failed("aggregation", error)
 
@@ -213,11 +213,8 @@ class SealedAggregatorHandler:
         return self._shells.clock()
 
 
-# A site's side of a sealed round: its token, and its update on the way to the leader.
-
-
 class SealedParticipantHandler:
-    """Its methods run on the event loop."""
+    """The participant's side of a sealed round: obtains a token and submits the update. Runs on the event loop."""
 
     def __init__(
         self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
@@ -231,7 +228,6 @@ class SealedParticipantHandler:
         self._asked: RequestToken | None = None
 
     def perform(self, action: RequestToken | Deliver) -> None:
-        """Carry out an action of the participant's side."""
         match action:
             case RequestToken():
                 self._asked = action
@@ -243,7 +239,7 @@ class SealedParticipantHandler:
                 assert_never(action)
 
     def take(self, peer: NodeName, message: TokenReply) -> None:
-        """The leader has signed this node's token."""
+        """Handle the leader's blind signature on this node's token."""
         asked = self._asked
         if peer != self._core.leader or asked is None or (asked.term, asked.round) != (message.term, message.round):
             return
@@ -261,7 +257,7 @@ class SealedParticipantHandler:
             self._errands.failed("state", error)
 
     def _deliver(self, action: Deliver) -> None:
-        """Seal the update, if there is a key; the core asks again once the leader has announced one."""
+        """Encrypt and send the update. Without a leader key, do nothing: the core retries once one is announced."""
         announcement = self._core.participant.announcement
         if announcement is not None:
             what = (action.update_id, announcement, action.token_key, action.encoding)
@@ -277,7 +273,7 @@ class SealedParticipantHandler:
             self._outbound.send_update(action.within_s, sealed)
 
     def _not_sealed(self, error: Exception) -> None:
-        """The leader may have a kind of key that this node does not allow, or the base model may be damaged."""
+        """Report a fault: the leader may use a key type that this node does not allow, or the base model is corrupt."""
         self._errands.failed("envelopes", error)
         opening = self._core.participant.opening
         if opening is not None:

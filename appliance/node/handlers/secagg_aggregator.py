@@ -1,4 +1,4 @@
-"""The leader's side of a summed round: collects masked updates, adds them up, and puts the locks together again."""
+"""The aggregator's side of secure aggregation: sums masked updates and reconstructs the self-mask seeds."""
 
 import functools
 
@@ -26,7 +26,7 @@ from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 
 
 class SecAggAggregatorHandler:
-    """Its methods run on the event loop."""
+    """Buffers the cohort's masked updates, then collects the shares that unmask their sum. Runs on the event loop."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class SecAggAggregatorHandler:
         *,
         carry_out: CarryOut,
     ) -> None:
-        """``member``: this node's own side, which opens the sum as all others do."""
+        """``participant``: this node's participant handler, which unmasks the sum as on every other node."""
         self._core = core
         self._shells = shells
         self._errands = errands
@@ -51,35 +51,35 @@ class SecAggAggregatorHandler:
         self._locks: list[bytes] = []
 
     def take(self, peer: NodeName, message: MaskedUpdate) -> None:
-        """A member hands in its masked update. Raises RemoteError if that has a wrong length."""
+        """Accept a cohort member's masked update. Raises RemoteError if it has the wrong length."""
         roster, agenda = self._core.aggregator.roster, self._core.aggregator.agenda
         if roster is None or agenda is None or message.roster != roster.id or peer not in roster.members:
-            return  # of an earlier roster: the member will hear of the present one
+            return  # for an earlier cohort; the member will receive the current one
         if self._roster != roster.id:
             try:
                 self._length = self._shells.sums.length(agenda)
             except ApplianceError:
-                return  # the base is missing, and is asked for
+                return  # the base model is missing and is being fetched
             self._roster = roster.id
             self._arrived.clear()
         if len(message.numbers) != self._length:
-            raise RemoteError(f"sum: its masked update has {len(message.numbers)} bytes instead of {self._length}")
+            raise RemoteError(f"sum: the masked update has {len(message.numbers)} bytes instead of {self._length}")
         self._arrived.setdefault(peer, message.numbers)
         self._shells.mesh.send(peer, MaskedUpdateAck(roster.id))
         self._carry_out(self._core.aggregator.take(MaskedUpdateReceived(peer, roster.id), self._now()))
 
     def told(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
-        """A holder says whether it has its shares."""
+        """Handle a share holder's report on whether it has received its shares."""
         of = message.term, message.round
         self._carry_out(self._core.aggregator.take(ShareStatus(peer, message), self._now(), of=of))
 
     def has(self, round_: Round) -> bool:
-        """Tell whether the updates of a round are masked, so that they are to be added up."""
+        """Return whether a round is the current one and uses secure aggregation."""
         agenda = self._core.aggregator.agenda
         return agenda is not None and agenda.round == round_ and agenda.is_summed
 
     def add_up(self, action: actions.Aggregate) -> None:
-        """All masked updates are here."""
+        """Sum the masked updates, once all have arrived."""
         arrived, self._arrived, self._roster = self._arrived, {}, b""
         aggregator = self._core.aggregator
 
@@ -94,7 +94,7 @@ class SecAggAggregatorHandler:
         self._errands.on_aggregator(functools.partial(self._shells.sums.add, arrived), added, failed)
 
     def unlocked(self, holder: NodeName, unlock: UnmaskShares) -> None:
-        """A holder helps to open the committed sum."""
+        """Handle a share holder's shares for the committed masked sum."""
         locked = self._core.studies.locked
         if locked is None or unlock.roster != locked.roster or not self._core.is_leading:
             return
@@ -110,22 +110,22 @@ class SecAggAggregatorHandler:
             self._send_locks()
             return
         if not unlock.shares:
-            return  # it holds none, and waits for the result
+            return  # the sender holds no shares and only wants the seeds
 
         def taken(_: None) -> None:
             found = opening.locks()
             if found is not None and opening is self._opening and not self._locks:
                 self._locks = list(found)
                 for liar in sorted(opening.liars):
-                    self._errands.refused(f"what {liar} holds of a lock", "it is a false share")
+                    self._errands.refused(f"a seed share from {liar}", "the share is invalid")
                 self._send_locks()
                 self._member.open(locked, self._locks)
 
         self._errands.on_aggregator(functools.partial(opening.take, holder, unlock), taken)
 
     def _send_locks(self) -> None:
-        """Send the locks to all members that have helped: they open the sum, too."""
-        assert self._opening is not None  # noqa: S101 - the locks are of it
+        """Send the seeds to every node that has responded, so that each can unmask the sum itself."""
+        assert self._opening is not None  # noqa: S101 - the seeds came from it
         locked, secrets = self._opening.locked, dict(self._secrets)
         self._secrets.clear()
         for holder, secret in secrets.items():
@@ -134,12 +134,12 @@ class SecAggAggregatorHandler:
                 self._shells.mesh.send(holder, SelfMaskSeeds(locked.roster, content))
 
     def advance(self) -> None:
-        """Tell the aggregator what was in the sum that it waits for."""
+        """Report the result of unmasking to the aggregator, if it is waiting for one."""
         aggregator, locked = self._core.aggregator, self._core.studies.locked
         if aggregator.phase is not AggregatorPhase.UNLOCKING or locked is None:
             return
         if self._locks and self._opening is not None and self._opening.locked == locked:
-            self._member.open(locked, self._locks)  # the sum's bytes may have come only now
+            self._member.open(locked, self._locks)  # the masked sum may have arrived only after the seeds
         if self._member.opened is None or self._member.opened[0] != locked:
             return
         opened, what = self._member.opened[1], (self._core.term, locked.round)

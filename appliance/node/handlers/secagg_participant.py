@@ -1,4 +1,4 @@
-"""A member's side of a summed round: agrees on masks, hands in the masked update, and opens the committed sum."""
+"""The participant's side of secure aggregation: key agreement, masking the update, and unmasking the committed sum."""
 
 import contextlib
 import functools
@@ -38,14 +38,14 @@ from appliance.storage.checksummed import Absent
 from appliance.validation.context import Unmasked
 
 STUCK_AFTER = 2
-"""Questions to a member without an answer; then the leader is told."""
+"""Unanswered requests to a cohort member, after which the leader is told that its share is missing."""
 SECRETS_HELD = 8
 
 log = logging.getLogger(__name__)
 
 
 class SecAggParticipantHandler:
-    """Its methods run on the event loop. Messages are repeated until the round is over."""
+    """Drives this node through a secure aggregation round, resending until the round ends. Runs on the event loop."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class SecAggParticipantHandler:
         carry_out: CarryOut,
         opened_one: Callable[[], None],
     ) -> None:
-        """``opened_one``: called when a sum was opened, so that the leader need not wait for its next tick."""
+        """``on_unmasked``: called after a sum is unmasked, so that the leader need not wait for its next tick."""
         self._opened_one = opened_one
         self._core = core
         self._shells = shells
@@ -75,24 +75,24 @@ class SecAggParticipantHandler:
         self._secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._opening: bytes = b""
         self._without_shares: bytes = b""
-        """The others rely on a share holder to verify the seeds. For this sum, this node is one and can't."""
+        """The cohort id of a sum whose seeds this node should verify as a share holder, but has no shares for."""
         self.opened: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
-        """The newest sum that this node has opened, and what was in it."""
+        """The latest masked sum that this node has unmasked, and the result."""
 
     # --- before the sum is committed ---------------------------------------------------------------------------------
 
     def heard(self, roster: Cohort) -> None:
-        """The leader names the sites whose updates are to be summed, again and again."""
+        """Handle the leader's announcement of the cohort, which it repeats periodically."""
         if (roster.leader, roster.term) != (self._core.leader, self._core.term):
             return
         if self._cohort == roster:
             return
         problem = self._core.problem_with(roster)
         if problem is None and (roster.term, roster.attempt) <= self._latest:
-            problem = "it is older than another one"
+            problem = "a newer cohort was already announced"
         if problem is not None:
             if problem:
-                self._errands.refused("the leader's roster", problem)
+                self._errands.refused("the leader's cohort", problem)
             return
         self._cohort, self._latest = roster, (roster.term, roster.attempt)
         if self._core.node not in roster.holders:
@@ -107,21 +107,21 @@ class SecAggParticipantHandler:
             retry.reset()
         early, self._early = self._early, {}
         for peer, key in early.items():
-            with contextlib.suppress(RemoteError):  # it was for another roster, say
+            with contextlib.suppress(RemoteError):  # for example, the key was for another cohort
                 self.take(peer, key)
         self.advance()
 
     def take(self, peer: NodeName, message: AdvertiseKeys | SeedShare | MaskedUpdateAck | SelfMaskSeeds) -> None:
-        """A peer has sent its part. Raises RemoteError if the part is not valid."""
+        """Handle a peer's secure aggregation message. Raises RemoteError if it is invalid."""
         agreement = self._agreement
         if isinstance(message, SelfMaskSeeds):
             self._take_locks(peer, message)
         elif agreement is None or message.roster != agreement.id:
-            if isinstance(message, AdvertiseKeys):  # the leader's roster has reached the peer sooner
+            if isinstance(message, AdvertiseKeys):  # the peer received the cohort before this node did
                 self._early[peer] = message
         elif isinstance(message, AdvertiseKeys):
             if peer not in agreement.roster.holders:
-                raise RemoteError("sum: it holds no shares of this roster")
+                raise RemoteError("sum: the sender is not a share holder of this cohort")
             if (answer := agreement.answer(peer, message)) is not None:
                 self._shells.mesh.send(peer, answer)
         elif isinstance(message, SeedShare):
@@ -139,10 +139,10 @@ class SecAggParticipantHandler:
             agreement.take(peer, share)
         except RemoteError as error:
             self._tell_stuck(agreement, (peer,))
-            self._errands.refused(f"what {peer} sent to {self._core.node} for a sum", error.reason)
+            self._errands.refused(f"the seed share that {peer} sent to {self._core.node}", error.reason)
 
     def advance(self) -> None:
-        """Do what is due; called with each tick too."""
+        """Take the next protocol step, or retry one that is due. Also called on every tick."""
         now = self._now()
         if (locked := self._core.studies.locked) is not None:
             self._agreement = self._masked = None
@@ -178,7 +178,7 @@ class SecAggParticipantHandler:
         self._shells.mesh.send(roster.leader, SharesMissing(roster.term, roster.round, agreement.id, missing))
 
     def _keep(self, agreement: MaskAgreement) -> None:
-        """Make durable what opens the sum, before anything leaves this node that could become part of it."""
+        """Persist the seed and shares needed for unmasking, before sending anything that could enter the sum."""
         self._is_kept = True
         self._hand_in.put_off(Monotonic(float("inf")))
         roster = agreement.roster
@@ -192,7 +192,7 @@ class SecAggParticipantHandler:
                 return
             if agreement.lock:
                 mask = functools.partial(self._work.mask, agreement, agenda)
-                # A failure is seen in this node's status, and the leader goes on without it.
+                # A failure appears in this node's status, and the leader continues without this node.
                 failed = functools.partial(self._errands.failed, "aggregation")
                 self._errands.aside(mask, functools.partial(self._is_masked, agreement), failed)
             else:
@@ -213,10 +213,10 @@ class SecAggParticipantHandler:
         self._hand_in.reset()
         self.advance()
 
-    # --- once it is committed ----------------------------------------------------------------------------------------
+    # --- after the sum is committed ----------------------------------------------------------------------------------
 
     def _help_to_open(self, locked: MaskedSum, now: Monotonic) -> None:
-        """Send this node's part to the leader. Once the sum is open here, a new leader may still need all parts."""
+        """Send this node's shares to the leader, even after unmasking locally: a new leader may need them again."""
         announcement = self._core.participant.announcement
         if announcement is None or not self._unlock.takes((locked.roster, announcement.key_id), now):
             return
@@ -238,7 +238,7 @@ class SecAggParticipantHandler:
         self._errands.aside(seal, sealed)
 
     def _take_locks(self, peer: NodeName, message: SelfMaskSeeds) -> None:
-        """The leader has all locks of a committed sum."""
+        """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
         locked = self._core.studies.locked
         if peer != self._core.leader or locked is None or message.roster != locked.roster:
             return
@@ -247,16 +247,16 @@ class SecAggParticipantHandler:
             return
         content = open_under_key(message.sealed, secret)
         if len(content) != SECRET_BYTES * len(locked.members):
-            raise RemoteError("sum: there are other locks than members")
+            raise RemoteError("sum: the number of self-mask seeds does not match the cohort size")
         self.open(locked, [content[at : at + SECRET_BYTES] for at in range(0, len(content), SECRET_BYTES)])
 
     def open(self, locked: MaskedSum, locks: Sequence[bytes]) -> None:
-        """Open a committed sum with its locks, and calculate what follows from it."""
+        """Verify the seeds, unmask the committed sum, and compute the round's result."""
         agenda = self._agenda(locked.study)
         if self._opening == locked.roster or self._has_opened(locked) or agenda is None:
             return
         if locked.digest not in self._core.stored or agenda.base not in self._core.stored:
-            return  # they are asked for, or this node will ask for the model
+            return  # both are being fetched, or this node will fetch the resulting model instead
         self._opening = locked.roster
 
         def check_and_open() -> UnmaskedSum:
@@ -265,7 +265,7 @@ class SecAggParticipantHandler:
                 self._without_shares = locked.roster
             for lock, share in zip(locks, () if held is None else held.shares, strict=False):
                 if check_of(lock) != share[:CHECK_BYTES]:
-                    raise RemoteError("sum: a lock is another one than its member dealt shares of")
+                    raise RemoteError("sum: a self-mask seed does not match the share that its owner sent")
             return self._work.open(locked, list(locks), agenda)
 
         def done(opened: UnmaskedSum) -> None:
@@ -279,10 +279,10 @@ class SecAggParticipantHandler:
             self._opening = b""
             if isinstance(error, InvalidSumError):
                 self.opened = locked, error
-                log.error("round %d: the sum of its updates is spoilt: %s", locked.round, error)
+                log.error("round %d: the sum of the updates is invalid: %s", locked.round, error)
                 self._opened_one()
             elif isinstance(error, RemoteError):
-                self._errands.refused("what the leader sent to open a sum", error.reason)
+                self._errands.refused("the leader's self-mask seeds", error.reason)
             else:
                 self._errands.failed("aggregation", error)
 
@@ -290,7 +290,7 @@ class SecAggParticipantHandler:
 
     @property
     def verified_cohort(self) -> Cohort | None:
-        """As ``Observations.cohort``."""
+        """The value of ``Observations.cohort``."""
         cohort, agreement = self._cohort, self._agreement
         if cohort is None or self._core.node not in cohort.holders:
             return cohort
@@ -298,7 +298,7 @@ class SecAggParticipantHandler:
 
     @property
     def unmasked(self) -> Unmasked | None:
-        """As ``Observations.unmasked``."""
+        """The value of ``Observations.unmasked``."""
         if self.opened is None or self.opened[0].roster == self._without_shares:
             return None
         locked, result = self.opened

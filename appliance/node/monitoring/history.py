@@ -1,4 +1,4 @@
-"""What happened lately, for people: who led, who did what, and what was wrong."""
+"""In-memory history for operators: recent events (leaders, operator actions, problems) and role changes."""
 
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
@@ -15,27 +15,27 @@ MAX_EVENTS = 300
 
 
 class History:
-    """The newest events. What operators did to studies comes again from the log after a restart; all else is gone."""
+    """The most recent events. After a restart, only study operations reappear, replayed from the consensus log."""
 
     def __init__(self) -> None:
         self._events: deque[EventView] = deque(maxlen=MAX_EVENTS)
         self._members: frozenset[NodeName] = frozenset()
 
     def add(self, at: float, text: str) -> None:
-        """Something happened; ``at``: by the clock of the machine that tells it."""
+        """Record an event. ``at``: the wall-clock time on the machine that reported it."""
         self._events.append(EventView(at, text))
 
     def members(self, present: Collection[NodeName], at: float) -> None:
-        """These nodes belong to the cluster now."""
+        """Record the nodes that joined or left since the previous call."""
         before, self._members = self._members, frozenset(present)
         came, went = self._members - before, before - self._members
         if before and came:
-            self.add(at, f"{listed(came)} {'joins' if len(came) == 1 else 'join'} the cluster")
+            self.add(at, f"{listed(came)} joined the cluster")
         if went:
-            self.add(at, f"{listed(went)} {'leaves' if len(went) == 1 else 'leave'} the cluster")
+            self.add(at, f"{listed(went)} left the cluster")
 
     def events(self, studies: Iterable[StudyState]) -> list[EventView]:
-        """Return all events, with those that the studies remember; the newest last."""
+        """Return the recorded events merged with those derived from the studies, oldest first."""
         found = {*self._events, *(event for study in studies for event in _of_study(study))}
         return sorted(found, key=lambda event: event.at)[-MAX_EVENTS:]
 
@@ -45,11 +45,8 @@ def _of_study(study: StudyState) -> Iterator[EventView]:
     yield EventView(study.at, f"{study.by} starts the study {name}")
     for model in study.lineage.models:
         if model.rolled_back_to is not None:
-            text = f"{name} goes back to version {model.rolled_back_to}: {model.because}"
+            text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
             yield EventView(model.committed_at, text)
-
-
-# The state changes that this node saw, for ``/v1/elections`` (paper: Table II).
 
 
 MAX_ELECTIONS = 1000
@@ -59,8 +56,8 @@ class Election(Struct, frozen=True, rename={"before": "from", "after": "to"}):
     """One change of a node's role.
 
     Attributes:
-        at: seconds since 1970 on the wall clock of the node that saw it.
-        before, after: ``follower``, ``candidate`` or ``leader``; ``unknown`` for what this node could not see.
+        at: Unix time on the node that observed the change.
+        before, after: ``follower``, ``candidate`` or ``leader``; ``unknown`` if this node could not observe the role.
     """
 
     at: float
@@ -71,7 +68,10 @@ class Election(Struct, frozen=True, rename={"before": "from", "after": "to"}):
 
 
 class Elections:
-    """The last thousand changes, oldest first: its own as they happen, the other nodes' as consensus tells them."""
+    """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (paper: Table II).
+
+    Its own changes are observed directly. Those of other nodes are inferred from changes of the leader.
+    """
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
@@ -80,7 +80,7 @@ class Elections:
         self._changes: deque[Election] = deque(maxlen=MAX_ELECTIONS)
 
     def observe(self, role: str, term: Term, leader: NodeName | None, at: float) -> None:
-        """Note this node's role and whom it follows, as of wall time ``at``."""
+        """Record this node's role and the known leader at wall-clock time ``at``."""
         if role != self._role:
             self._changes.append(Election(at, term, self._node, self._role, role))
             self._role = role

@@ -1,4 +1,4 @@
-"""What people are told in the log: each round in one line, and those problems of ``status`` that last."""
+"""Log messages for operators: committed rounds, persistent problems, slow waits and leader changes."""
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,7 +14,7 @@ from appliance.rounds.aggregator import ASKED_FOR
 from appliance.rounds.lineage import Lineage
 
 SAID_AFTER_S = 10.0
-"""A node that was started again is back within this time, so a shorter problem is not logged."""
+"""Shorter problems are not logged: a restarted node is back within this time."""
 
 _SAID_ELSEWHERE = frozenset({*UNDATED, "site-stopped"})
 
@@ -24,7 +24,7 @@ _Key = tuple[str, NodeName | None, StudyName | None]
 
 
 class LogLine(NamedTuple):
-    """``text`` says what happened, ``more`` why and what to do; ``node``: whom it is about, if it is about one."""
+    """A log message: the event (``text``), its cause and remedy (``details``), and the node concerned, if any."""
 
     level: int
     text: str
@@ -33,13 +33,13 @@ class LogLine(NamedTuple):
 
 
 class ProblemLogger:
-    """Says each problem once, with what to do about it, and its end."""
+    """Logs each persistent problem of ``status`` once, with its remedy, and again when it is resolved."""
 
     def __init__(self) -> None:
         self._said: dict[_Key, str] = {}
 
     def lines(self, status: Status) -> Iterator[LogLine]:
-        """Return what is to be logged now."""
+        """Yield the messages that are due."""
         present: set[_Key] = set()
         for problem in status.problems:
             key = problem.key
@@ -49,29 +49,29 @@ class ProblemLogger:
                 self._said[key] = problem.what
                 yield LogLine(logging.WARNING, problem.what, f" {problem.todo}", problem.node)
         for key in self._said.keys() - present:
-            yield LogLine(logging.INFO, f"This is over: {self._said.pop(key)}", "", key[1])
+            yield LogLine(logging.INFO, f"Resolved: {self._said.pop(key)}", "", key[1])
 
 
 def _is_said_elsewhere(problem: ProblemView, me: NodeName) -> bool:
-    """What is wrong on this node itself is logged where it is noticed, with all details."""
+    """Return whether a problem is already logged, in full detail, where it is detected, as local faults are."""
     is_own_absence = problem.node == me and problem.kind.startswith("site-")
     return problem.kind in _SAID_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
 
 
 def say_committed(lineage: Lineage) -> None:
-    """Log the round in one line: on a healthy cluster this is all that a node logs of it."""
+    """Log the latest committed round in one line. On a healthy cluster, nothing else is logged about a round."""
     head = lineage.head
     if head is None:
         return
     where = {"round": head.round}
     if head.rolled_back_to is not None:
-        text = f"round {head.round}: version {head.version} has the bytes of version {head.rolled_back_to} again"
+        text = f"round {head.round}: version {head.version} is a rollback to version {head.rolled_back_to}"
         if head.because == ASKED_FOR:
             log.info("%s: %s", text, head.because, extra=where)
         else:
-            todo = "find out what has changed at the sites: the data, a learning rate, a member"
+            todo = "check what has changed at the sites: data, learning rate or membership"
             if head.rolled_back_to == head.version - 1:  # the round's updates are lost
-                todo = "the sites train for the next round"
+                todo = "training continues with the next round"
             log.warning("%s: %s; %s", text, head.because, todo, extra=where)
         return
     parts = [f"version {head.version} by {head.leader}"]
@@ -82,23 +82,19 @@ def say_committed(lineage: Lineage) -> None:
     log.info("round %d: %s", head.round, "; ".join(parts), extra=where)
 
 
-# When a long wait is worth a line in the log: soon after it began, then ever more rarely.
-
-
 FIRST_S = 5.0
-"""A wait that is longer than usual by this much is worth a line."""
+"""A wait is first logged when it exceeds its usual duration by this much."""
 MOST_S = 600.0
 
 
 class SlowWaitLogger:
-    """Watches the waits of one node: silent about the usual ones, and never the same line each second."""
+    """Logs unusually long waits, at exponentially growing intervals."""
 
     def __init__(self) -> None:
-        """Nothing has been waited for yet."""
         self._due: dict[tuple[Who, Monotonic], float] = {}
 
     def lines(self, waits: Iterable[tuple[Who, WaitReason]], usual_s: Mapping[Who, float], now: Monotonic) -> list[str]:
-        """Return what is to be logged now. ``usual_s``: how long the present waits last while all is well."""
+        """Return the messages that are due. ``usual_s``: the duration of each component's wait on a healthy cluster."""
         lines = []
         due_by_wait = {}
         for who, wait in waits:
@@ -113,18 +109,15 @@ class SlowWaitLogger:
         return lines
 
 
-# Says who leads now, and why no longer the node before: one line, the same on all nodes.
-
-
 HEARD_WITHIN_S = 1.0
-"""A follower hears of a new leader up to this much later, and so measures a shorter period."""
+"""A follower learns of a new leader up to this much later, and so measures a shorter period."""
 
 
 class LeaderChangeLogger:
-    """Remembers who led last, and since when.
+    """Describes each leader change in one line, which is the same on all nodes.
 
     Args:
-        period_s: after this time a leader resigns.
+        period_s: the time after which a leader resigns.
     """
 
     def __init__(self, period_s: float) -> None:
@@ -133,7 +126,7 @@ class LeaderChangeLogger:
         self._since = Monotonic(0.0)
 
     def line(self, term: Term, leader: NodeName, now: Monotonic) -> str:
-        """Return a line such as "node2's period is over: node3 leads term 6"."""
+        """Return a line such as "node2's period ended: node3 leads term 6"."""
         former, led_s = self._former, now - self._since
         self._former, self._since = leader, now
         text = f"{leader} leads term {term}"
@@ -142,4 +135,4 @@ class LeaderChangeLogger:
         if former == leader:
             return f"{text} too"
         is_over = led_s >= self._period_s - HEARD_WITHIN_S
-        return f"{former}'s period is over: {text}" if is_over else f"{text}, after {former}"
+        return f"{former}'s period ended: {text}" if is_over else f"{text}, after {former}"

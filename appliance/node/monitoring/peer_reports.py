@@ -1,6 +1,7 @@
-"""What the nodes report about themselves, for the operators of all sites: versions, clocks, disks, certificates.
+"""Node reports (version, clock, disk, certificate) for the operators of all sites, and checks on peers.
 
-What a peer says is shown as said by that peer. Only ``lacks`` decides something: whether a leader could end a round.
+Reports are unverified and are shown as the peer's own claims. Only ``lacks`` affects a decision: whether a leader could
+complete a round.
 """
 
 import os
@@ -31,9 +32,9 @@ REPORT_EVERY_S = 60.0
 
 
 def is_service(state: Path) -> bool:
-    """Tell whether systemd runs this process as the installed service.
+    """Return whether systemd runs this process as the installed service.
 
-    A container has the same folder, and a shell may have inherited one of the variables, but not both.
+    A container has the same state directory, and a shell may have inherited one of the variables, but not both.
     """
     return state == INSTALLED and {"NOTIFY_SOCKET", "INVOCATION_ID"} <= os.environ.keys()
 
@@ -41,7 +42,7 @@ def is_service(state: Path) -> bool:
 def condition_of(
     cluster: str, state: Path, *, now: datetime, certificate_ends: datetime, disk: DiskView | None, missing: str | None
 ) -> NodeReport:
-    """Return this node's condition; ``missing``: why its trainer can't train."""
+    """Build this node's report. ``missing``: the reason why its trainer can't train, if any."""
     return NodeReport(
         cluster,
         __version__,
@@ -56,14 +57,14 @@ def condition_of(
 
 @dataclass(frozen=True, slots=True)
 class _Heard:
-    """``ahead_s``: how far the peer's clock is ahead, by this message and the one before."""
+    """A peer's latest report. ``ahead_s``: its clock offset, measured from the last two reports."""
 
     condition: NodeReport
     ahead_s: tuple[float, ...]
 
 
 class PeerReports:
-    """The newest condition of each peer, and when this node's own is due."""
+    """Stores the latest report of each peer, and schedules this node's own."""
 
     def __init__(self) -> None:
         self._heard: dict[NodeName, _Heard] = {}
@@ -72,7 +73,7 @@ class PeerReports:
         self._lacked: str | None = None
 
     def take(self, peer: NodeName, condition: NodeReport, now: datetime) -> None:
-        """A peer tells how it is."""
+        """Record a peer's report."""
         before = self._heard.get(peer)
         if before is None or before.condition.version != condition.version:
             self._upgraded.add(peer)
@@ -81,15 +82,15 @@ class PeerReports:
 
     @property
     def newest(self) -> Mapping[NodeName, NodeReport]:
-        """What each peer has told last, be it up or down."""
+        """The latest report of each peer, whether it is up or down."""
         return {peer: heard.condition for peer, heard in self._heard.items()}
 
     def audience(
         self, mine: NodeReport, peers: Collection[NodeName], came: Collection[NodeName], now: Monotonic
     ) -> Collection[NodeName]:
-        """Return the peers to tell now: all, from time to time and when the trainer comes or goes.
+        """Return the peers that are due a report: all of them periodically, and when trainer availability changes.
 
-        Else those that came up, or were upgraded so quickly that nobody missed them: they know nothing of the others.
+        Otherwise only those that came up, or were upgraded too quickly to be seen as down: they have no reports yet.
         """
         self._heard = {peer: heard for peer, heard in self._heard.items() if peer in peers}
         new, self._upgraded = self._upgraded.intersection(peers), set()
@@ -99,11 +100,11 @@ class PeerReports:
         return peers
 
     def views(self, me: NodeName, mine: NodeReport, places: MembersView) -> dict[NodeName, NodeView]:
-        """Return each node with what is known of its machine."""
+        """Return a view of each node, with its address and its latest report."""
         members: Mapping[NodeName, Member] = {**places.voters, **places.learners}
         found = {node: NodeView(address=_address(member)) for node, member in members.items()}
-        # A message may wait behind a model on its way, and then its sender's clock seems to be behind: of two, the
-        # quicker one counts.
+        # A report can queue behind a model transfer, which makes the sender's clock appear slow. Of the last two
+        # measurements, use the less delayed one.
         for node, heard in {**self._heard, me: _Heard(mine, (0.0,))}.items():
             found[node] = _view(found.get(node, NodeView()), heard.condition, max(heard.ahead_s), mine.at)
         return dict(sorted(found.items()))
@@ -127,25 +128,19 @@ def _address(member: Member) -> str:
     return f"{host}:{member.mesh_port}"
 
 
-# What this node notices of its peers' connections, and says as a fault of its own until it is over.
-
-
 def check_twins(mesh: Mesh, errands: Executor) -> None:
-    """Say which nodes run twice."""
+    """Report a fault for as long as two machines use the same node identity."""
     twins = sorted(mesh.twins)
     if not twins:
         errands.mended("copy")
         return
-    what = f"{' and '.join(twins)} {'runs' if len(twins) == 1 else 'run'} twice, and each cuts the other off"
-    todo = "somebody copied the node's folder to another machine; stop the copy, and give it a name and a key"
+    what = f"{' and '.join(twins)} {'is' if len(twins) == 1 else 'are'} running twice, causing disconnects"
+    todo = "the node's directory was copied to another machine; stop the copy, and give it its own name and key"
     errands.failed("copy", OperatorError(f"{what}: {todo}"))
 
 
-# Which version of the protocol each member speaks, and so what may be used.
-
-
 class PeerVersions:
-    """The committed protocol decides what may be used. What peers tell of their versions only explains an error."""
+    """Gates features on the committed protocol version. The versions that peers report only refine the error."""
 
     def __init__(self, core: NodeCore, mesh: Mesh, conditions: PeerReports) -> None:
         self._core = core
@@ -153,7 +148,7 @@ class PeerVersions:
         self._conditions = conditions
 
     def check(self, asked: Study | Request | Change) -> None:
-        """Raise OperatorError if the cluster's protocol is too old for what somebody asks for."""
+        """Raise OperatorError if the cluster's protocol version is too old for a study or a request."""
         is_finalize = isinstance(asked, Finalize)
         needs = {f"protocol {PROTOCOL}": PROTOCOL} if is_finalize else news_in(asked)
         for what, since in needs.items():
@@ -168,9 +163,9 @@ class PeerVersions:
         versions = {peer: said.version for peer, said in self._conditions.newest.items() if peer in old}
         if silent := old - versions.keys():
             return (
-                f"{what} is new, and this node has not heard yet which version runs on {listed(silent)}: start "
-                "p2pfl-node there, or try again in a minute"
+                f"{what} is a new feature, and the version of {listed(silent)} is not known yet: start "
+                "p2pfl-node there, or retry in a minute"
             )
         if len(old) > 1:
-            return f"{listed(old)} run versions that don't know {what}: upgrade them first"
-        return f"{listed(old)} runs {listed(versions.values())}, which doesn't know {what}: upgrade it first"
+            return f"{listed(old)} run versions that don't support {what}: upgrade them first"
+        return f"{listed(old)} runs {listed(versions.values())}, which doesn't support {what}: upgrade it first"

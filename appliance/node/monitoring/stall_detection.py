@@ -1,6 +1,6 @@
-"""For how long a new model has been overdue, and when that speaks against the leader.
+"""Detects hung threads, for the systemd watchdog, and overdue rounds, for replacing a stalled leader. Does no I/O.
 
-Nights in which the sites may not train don't count.
+Time outside the sites' training hours does not make a round overdue.
 """
 
 from appliance.common.ids import Monotonic
@@ -9,17 +9,14 @@ from appliance.operator.cluster_health import spare_sites
 from appliance.operator.formatting import idle
 from appliance.operator.views import Status
 
-# Whether the node's threads move: what must hold before systemd's watchdog is told that the node lives (pure).
-
-
 CONSENSUS_HANGS_AFTER_S = 60.0
-"""Consensus wakes with every heartbeat; only a disk that takes this long for one write holds it."""
+"""Consensus wakes on every heartbeat, so only a disk write that takes this long can block it."""
 AGGREGATOR_HANGS_AFTER_S = 120.0
-"""No job of the aggregator takes more than seconds."""
+"""Aggregator jobs normally take seconds at most."""
 
 
 class HangDetector:
-    """Watches one thing that has to go on: its count must change within ``hangs_after_s``."""
+    """Detects a hang: a progress counter that has not changed for ``timeout_s``."""
 
     def __init__(self, hangs_after_s: float, now: Monotonic) -> None:
         self._hangs_after_s = hangs_after_s
@@ -27,14 +24,14 @@ class HangDetector:
         self._count = -1
 
     def moves(self, count: int, now: Monotonic) -> bool:
-        """Tell whether it goes on. ``count``: of its steps so far."""
+        """Record the counter's current value; return False if it has not changed within the timeout."""
         if count != self._count:
             self._moved_at, self._count = now, count
         return now - self._moved_at < self._hangs_after_s
 
 
 class StallTimer:
-    """Adds up the time in which enough sites could train, since the newest model."""
+    """Accumulates the time since the latest model during which enough sites were able to train."""
 
     def __init__(self, now: Monotonic) -> None:
         self._looked = now
@@ -42,7 +39,7 @@ class StallTimer:
         self._could_s = 0.0
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
-        """Return the seconds beyond what a round and the pause after it may take. ``rounds``: of the present study."""
+        """Return the seconds beyond the round deadline plus the interval. ``rounds``: the current study's settings."""
         newest = status.study, status.model and status.model.version
         passed_s, self._looked = now - self._looked, now
         if newest != self._newest or idle(status) is not None:
@@ -53,13 +50,13 @@ class StallTimer:
 
 
 def forsakes_leader(status: Status, rounds: Rounds, overdue_s: float) -> bool:
-    """Tell whether this node should stop protecting its leader, because no round ends under it.
+    """Return whether this follower should stop honouring the leader's lease, because no round completes under it.
 
-    If a round waits for sites, another leader could do no more.
+    False if rounds are waiting for sites, since another leader would do no better.
 
     Args:
-        rounds: of the present study.
-        overdue_s: what ``StallTimer.observe`` returned for this status.
+        rounds: the current study's settings.
+        overdue_s: the result of ``StallTimer.observe`` for this status.
     """
     follows = status.leader is not None and status.aggregator == "inactive"
     had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s
@@ -68,6 +65,6 @@ def forsakes_leader(status: Status, rounds: Rounds, overdue_s: float) -> bool:
 
 def _could_train(status: Status) -> bool:
     resting = sum(status.nodes[node].state == "resting" for node in status.voters)
-    # Without any study, the cluster is about to start its first one.
+    # A cluster without studies is about to start its first one.
     needs = min((study.needs for study in status.studies if study.state in ("training", "waiting")), default=1)
     return len(status.voters) - resting >= needs

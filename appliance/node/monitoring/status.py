@@ -1,4 +1,4 @@
-"""The state of a node, in words and numbers for operators: every wait has a reason, a since and a bound."""
+"""Builds the status views for operators. Every wait is shown with its reason, its start and any deadline."""
 
 import math
 from collections.abc import Collection, Mapping
@@ -46,10 +46,10 @@ Who = Literal["node", "participant", "aggregator"]
 
 
 class PeerWatch:
-    """Since when each peer is up or down, as this node sees it."""
+    """Tracks whether each peer is up or down, and since when, as seen from this node."""
 
     def __init__(self, peers: tuple[NodeName, ...], now: Monotonic) -> None:
-        """All peers begin as down."""
+        """All peers start as down."""
         self._since = dict.fromkeys(peers, now)
         self._live: frozenset[NodeName] = frozenset()
 
@@ -59,14 +59,14 @@ class PeerWatch:
         return self._live
 
     def set_peers(self, peers: Collection[NodeName], now: Monotonic) -> None:
-        """Watch these from now on; a new one begins as down."""
+        """Replace the set of tracked peers. A new peer starts as down."""
         self._since = {peer: self._since.get(peer, now) for peer in peers}
         self._live &= self._since.keys()
 
     def observe(self, live: frozenset[NodeName], now: Monotonic) -> tuple[frozenset[NodeName], frozenset[NodeName]]:
-        """Take in which peers are live now; return those that came up and those that went down.
+        """Record the live peers; return those that came up and those that went down.
 
-        One that is not watched is left out: consensus hears a node that is being removed for a moment longer.
+        Untracked peers are ignored: consensus still hears briefly from a node that is being removed.
         """
         live &= self._since.keys()
         came, went = live - self._live, self._live - live
@@ -76,7 +76,7 @@ class PeerWatch:
         return came, went
 
     def down_text(self, now: Monotonic) -> str:
-        """Return a text such as "node3 and node4 down for 40 s", or nothing if all are up."""
+        """Return a text such as "node3 and node4 down for 40 s", or "" if all peers are up."""
         down = [peer for peer in sorted(self._since) if peer not in self._live]
         if not down:
             return ""
@@ -85,12 +85,11 @@ class PeerWatch:
         return f"{names} down for {longest:.0f} s"
 
     def states(self) -> dict[NodeName, Literal["up", "down"]]:
-        """Return each peer's state."""
         return {peer: "up" if peer in self._live else "down" for peer in sorted(self._since)}
 
 
 def waits(core: NodeCore, peers: PeerWatch, now: Monotonic) -> list[tuple[Who, WaitReason]]:
-    """Return all that this node waits for now, and which part of it waits."""
+    """Return everything that this node is waiting for, each with the component that waits."""
     down = peers.down_text(now)
     found: list[tuple[Who, WaitReason]] = []
     if not core.is_member:
@@ -111,7 +110,7 @@ def waits(core: NodeCore, peers: PeerWatch, now: Monotonic) -> list[tuple[Who, W
 
 
 def usual_waits_s(core: NodeCore) -> dict[Who, float]:
-    """Return how long the present waits may last while all is well: as the interval between rounds, or as a round."""
+    """Return each component's usual wait on a healthy cluster: the round interval, or twice a recent round's time."""
     interval_s = 0.0 if core.present_study is None else core.present_study.rounds.interval_s
     round_s = 2 * max((model.duration_s for model in core.lineage.models[-_ROUNDS_COMPARED:]), default=0.0)
     return {
@@ -130,7 +129,7 @@ def _with(reason: str, addition: str) -> str:
 
 
 def view(who: Who, wait: WaitReason, now: Monotonic) -> WaitingView:
-    """Return a wait as the operator API shows it: in seconds from now."""
+    """Convert a wait to its operator API form, with times in seconds relative to ``now``."""
     until = None if wait.until is None or wait.until == float("-inf") else max(0.0, wait.until - now)
     return WaitingView(who, wait.reason, max(0.0, now - wait.since), until)
 
@@ -157,17 +156,17 @@ def status_of(
     engine: str = "p2pfl",
     nodes: Mapping[NodeName, NodeView] = MappingProxyType({}),
 ) -> Status:
-    """Return the whole state of a node, and what follows from it for its operator.
+    """Build the node's full status, including diagnosed problems and their remedies.
 
     Args:
-        nodes: what is known of each node's machine.
+        nodes: the latest information about each node's machine.
     """
     head = core.lineage.head
     status = Status(
         node=core.node,
         role=core.role.value,
         term=core.term,
-        leader=core.leader if core.is_member else None,  # a removed node doesn't hear of later leaders
+        leader=core.leader if core.is_member else None,  # a removed node does not learn of later leaders
         participant="active",
         aggregator="active" if core.is_leading else "inactive",
         round=round_of(core),
@@ -212,7 +211,7 @@ def status_of(
 def study_views(
     core: NodeCore, peers: PeerWatch, today: datetime, nodes: Mapping[NodeName, NodeView]
 ) -> list[StudyView]:
-    """Return how all studies stand, in the order in which they were started."""
+    """Return a view of each study, in the order in which they were started."""
     opening = core.participant.opening
     present = core.studies.present if opening is None else core.studies.by_name.get(opening.study)
     sites = _sites(core, peers, nodes)
@@ -229,7 +228,7 @@ def _study_view(
     peers: PeerWatch,
     today: datetime,
 ) -> StudyView:
-    """``present``: how the sites stand in the open round, if this is the study that trains."""
+    """``round_sites``: the sites' states in the open round; None unless this is the current study."""
     members = sorted((core.node, *peers.states()))
     lineage, needed, voters = found.lineage, core.needed_sites(found), core.aggregator.electorate.members
     lacks = max(0, needed - len(found.approving(voters))) if found.state == "open" else 0
@@ -238,17 +237,17 @@ def _study_view(
     sites |= {name: SiteView("missing", REFUSED) for name in members if found.sites.get(name) is False}
     sites |= {name: SiteView("missing", REASONS["approval"]) for name in members if name not in found.sites}
     state: StudyStanding = "waiting"
-    text = "waits for its turn"
+    text = "is queued"
     if found.state != "open":
         state, text = found.state, f"{found.state}: {found.why}"
     elif needed > len(voters):
-        text = f"waits for more sites: a round needs {needed}, and the cluster has {len(voters)}"
+        text = f"is waiting for more sites: a round needs {needed}, but the cluster has {len(voters)}"
     elif lacks:
-        text = f"waits for approvals: it has {needed - lacks} of {needed}"
+        text = f"is waiting for approvals: it has {needed - lacks} of {needed}"
     elif is_training:
         state, round_ = "training", f"round {round_of(core)}"
-        text = f"ends: {round_} judges its last model" if found.outcome else f"trains: {round_}"
-        text = f"judges its model: {round_}" if found.study.only_judges else text
+        text = f"is finishing: {round_} evaluates the final model" if found.outcome else f"is training: {round_}"
+        text = f"is evaluating its model: {round_}" if found.study.only_judges else text
     epsilon = None
     if (budget := found.study.privacy.epsilon) is not None:
         epsilon = 0.0 if lineage.newest is None else lineage.newest.epsilon
@@ -299,12 +298,13 @@ def _judged_here(lineage: Lineage, found: LocalEvaluation | None) -> HereView | 
     if found.gain is not None and found.gain.model in versions:
         return HereView(versions[found.gain.model], found.gain.together, found.gain)
     version = versions.get(found.model)
-    return None if version is None else HereView(version, found.metrics)  # None: of a deleted study of this name
+    return None if version is None else HereView(version, found.metrics)  # None: from a deleted study of this name
 
 
 def _sites(core: NodeCore, peers: PeerWatch, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
-    """Return how each member stands in the open round, as the leader says; while none is open, how it left the last one
-    and what it says of itself since.
+    """Return each member's state in the open round, as announced by the leader.
+
+    Between rounds, use the absences of the last round, updated with the members' later reports.
     """
     opening, present = core.participant.opening, core.studies.present
     states = peers.states()
@@ -329,7 +329,7 @@ def _sites(core: NodeCore, peers: PeerWatch, nodes: Mapping[NodeName, NodeView])
 def _since_then(
     absent: Mapping[NodeName, Absence], up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]
 ) -> dict[NodeName, Absence]:
-    """Return who is missing now, of those that were in the last round. The next one may be hours away."""
+    """Return the last round's absences that still apply, and any new ones. The next round may be hours away."""
 
     def is_over(node: NodeName, why: Absence) -> bool:
         known = nodes.get(node, NodeView())
@@ -341,14 +341,14 @@ def _since_then(
 
 
 def _lacking(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:
-    """Return which nodes say that they can't train."""
+    """Return the live nodes that report being unable to train, with the reason."""
     return {node: view.lacks for node, view in nodes.items() if node in up and view.lacks is not None}
 
 
 def lineage_view(
     lineage: Lineage, stored: Collection[Digest], newest: int, judgement: LocalEvaluation | None = None
 ) -> list[LineageEntry]:
-    """Return the newest models of a lineage as the operator API shows them; ``newest``: how many, 0 for all."""
+    """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     answers = {} if judgement is None else judgement.answers
     models = lineage.models[-newest:]
     entries = lineage.entries
@@ -387,7 +387,7 @@ def _certificate(today: datetime, expires_at: datetime, authority_expires_at: da
 
 
 def round_of(core: NodeCore) -> int:
-    """Return the round that is open, or the one to come."""
+    """Return the number of the open round, or else of the next one."""
     opening = core.participant.opening
     to_come = core.studies.next_round
     return to_come if opening is None else max(opening.round, to_come)
