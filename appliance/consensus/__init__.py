@@ -1,1 +1,1 @@
-"""Consensus at work: the driver carries out what the core asks. Its messages travel on the mesh's lanes."""
+"""The I/O adapter for ``appliance.raft``: it connects the core to the disk, the clock and the consensus streams."""

@@ -1,4 +1,4 @@
-"""Where a member is reached, as consensus carries it: host, mesh port and consensus port, in one short text."""
+"""Conversion between configured members and their addresses in the log (``"HOST MESH_PORT CONSENSUS_PORT"``)."""
 
 import msgspec
 
@@ -9,20 +9,20 @@ from appliance.raft.membership import Membership, Place
 
 
 def membership_of(cluster: Cluster) -> Membership:
-    """Return the membership that a new cluster begins with: all its members vote, and some of them may lie."""
+    """Return a new cluster's initial membership: all configured members are voters, and BFT mode is enabled."""
     return Membership({name: member.place for name, member in sorted(cluster.members.items())}, {}, True)
 
 
 def members_of(membership: Membership, cluster: Cluster) -> dict[NodeName, Member]:
-    """Return where each member is reached. What this node's own configuration says of a member counts more.
+    """Return each member's address. This node's configuration takes precedence over the log.
 
-    Raises RemoteError if the log has a place that is not valid: a leader wrote it.
+    Raises RemoteError if a leader wrote an invalid address to the log.
     """
     return {name: cluster.members.get(name) or _member_of(membership.place(name)) for name in sorted(membership.names)}
 
 
 def check_places(membership: Membership) -> None:
-    """Raise RemoteError if a member's place is not valid. Configurations don't count, so all nodes decide the same."""
+    """Raise RemoteError if a member's address is invalid. This ignores the configuration, so all nodes agree."""
     for name in membership.names:
         _member_of(membership.place(name))
 
@@ -35,4 +35,4 @@ def _member_of(place: Place) -> Member:
                 return msgspec.convert(fields, Member)
             except msgspec.ValidationError:
                 pass
-    raise RemoteError("a member's address that is not valid")
+    raise RemoteError("an invalid member address")

@@ -1,4 +1,4 @@
-"""Drives the consensus core: feeds it messages and time, and carries out each ``Ready`` in its order."""
+"""The consensus event loop. It feeds messages and time to the Raft core, and executes each ``Ready`` in order."""
 
 import asyncio
 import contextlib
@@ -31,39 +31,39 @@ from appliance.storage.wal import ConsensusLog
 T = TypeVar("T")
 
 COMPACT_AFTER = 4096
-"""Committed entries after which they become a snapshot; half as many stay in the log, for followers that lag."""
+"""Committed entries between snapshots. Half as many stay in the log, for lagging followers."""
 
 FETCH_EVERY = 2.0
-"""Seconds between two askings for a snapshot."""
+"""The minimum interval between snapshot requests."""
 
 _INBOX = 4096
-"""Messages that wait for a slow disk, at most; more are dropped, as a full socket would drop them."""
+"""The number of messages that may queue behind a slow disk. Further ones are dropped, as by a full socket buffer."""
 
 _CERTIFICATE = b"\x30"
-"""A certificate (DER) begins so, and no message of consensus does. Alone it asks a peer for all that it knows."""
+"""The first byte of a DER certificate, and of no consensus message. Sent alone, it requests a peer's certificates."""
 
 ASK_EVERY_S = 1.0
-"""Seconds between two askings for certificates."""
+"""The minimum interval between certificate requests."""
 
 COMPLAIN_EVERY_S = 60.0
-"""Seconds between two log lines about the same peer and reason."""
+"""The minimum interval between log lines for the same peer and reason."""
 
-_AHEAD = "it entered a later term in an election that nobody won, and signs nothing until the next election"
+_AHEAD = "this node entered a later term in a failed election, and signs nothing until the next election"
 
 _log = logging.getLogger(__name__)
 
 
 class ConsensusDriver:
-    """Consensus of one node, running; an async context manager. All of it on one event loop, but for disk writes.
+    """Runs consensus on one node, as an async context manager. Everything but disk I/O runs on the event loop.
 
     Args:
-        cluster: this node's configuration; the present members may be others, and consensus knows them.
-        folder: of the durable log; no other process may use it.
-        compact_after: see ``COMPACT_AFTER``.
-        signatures: this node's, and how to check those of the others.
-        joins: this node is new in a running cluster, and waits until the leader lets it in.
+        cluster: this node's configuration. The current members may differ; the log defines them.
+        directory: holds the write-ahead log. No other process may use it.
+        compact_after: see ``SNAPSHOT_INTERVAL_ENTRIES``.
+        signer: signs this node's votes, and verifies those of others.
+        joins: this node is joining a running cluster, and waits until the leader adds it.
 
-    Raises OperatorError on entry (StateError if it is the folder).
+    Raises OperatorError on entry (StateError for a problem with the directory).
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class ConsensusDriver:
         self._signatures = signatures
         told = membership_of(cluster)
         self._others = alternatives(told, me, cluster.members[me].place)
-        # A new node has no vote until the others have let it in, so it is not among those that it begins with.
+        # A joining node has no vote until it is promoted, so its bootstrap membership excludes it.
         self._bootstrap = told.without(me) if joins else told
         self._inbox: list[Callable[[Monotonic], None]] = []
         self._answers: list[asyncio.Future[None]] = []
@@ -101,15 +101,15 @@ class ConsensusDriver:
         self._losses = LogFaultMonitor()
         self._met: set[NodeName] = set()
         self._parted: set[NodeName] = set()
-        """Peers whose connections have ended."""
+        """Peers whose connections have all closed."""
         self._awake = asyncio.Event()
         self._stopping = False
         self._contradictions = 0
         self._former_leader: NodeName | None = None
         self.ticks = 0
-        """How often consensus has woken: what tells that it is not stuck."""
+        """The number of loop iterations, which shows that the loop is not stuck."""
         self.refused: Counter[NodeName | None] = Counter()
-        """How many messages of each peer were refused."""
+        """The number of rejected messages per peer."""
         self._complaints = Throttle(COMPLAIN_EVERY_S)
         self._fetch_due = self._ask_due = clock()
         self._raft: Raft
@@ -120,7 +120,7 @@ class ConsensusDriver:
     async def __aenter__(self) -> "ConsensusDriver":
         loop = asyncio.get_running_loop()
         async with contextlib.AsyncExitStack() as stack:
-            # One thread of its own: a write must not wait behind other blocking work of this process.
+            # A dedicated thread, so that writes don't queue behind the process's other blocking work.
             self._writer = stack.enter_context(ThreadPoolExecutor(1, "consensus log"))
             self._log = await loop.run_in_executor(self._writer, ConsensusLog, self._folder)
             stack.push_async_callback(loop.run_in_executor, self._writer, self._log.close)
@@ -147,7 +147,7 @@ class ConsensusDriver:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # The task is asked, not cancelled: a write under way ends before its file is closed.
+        # Signal the task instead of cancelling it, so that a write in progress finishes before its file is closed.
         self._stopping = True
         self._awake.set()
         await asyncio.wait([self._task])
@@ -157,74 +157,73 @@ class ConsensusDriver:
             raise failure
 
     async def wait(self) -> None:
-        """Return when the driver has ended as it was told; raise what else ended it, such as the disk's StateError."""
+        """Wait until the driver stops. Raises the error that stopped it, if any, such as a StateError from the disk."""
         await asyncio.shield(self._task)
 
     async def propose(self, data: bytes) -> tuple[Index, Term] | None:
-        """Propose an entry: its index and term, once it is durable here; None if this node can't propose.
+        """Propose an entry, and return its index and term once it is durable here; None if this node can't propose.
 
-        It is committed when ``on_committed`` brings that index with that term; brought with another term, it is lost.
-        Raises StateError if the disk failed, ValueError on what the other nodes couldn't read, and OperatorError on
-        what the validator rejects.
+        The entry is committed when ``on_committed`` delivers that index with that term, and lost if the term differs.
+        Raises StateError if the disk failed, ValueError if the data is too large, and OperatorError if the validator
+        rejects it.
         """
-        check_proposal(data)  # here too, because an error in the core's turn would end consensus
+        check_proposal(data)  # also here, because a ValueError inside the loop would stop consensus
         return await self._ask(lambda now: self._raft.propose(data, now))
 
     async def add(self, node: NodeName, member: Member) -> None:
-        """Let a node join, if this one leads: as a learner, which votes by itself once it has caught up.
+        """Add a node as a learner, which is promoted once it has caught up. Only the leader can do this.
 
-        Returns once the change is durable here; it is done when ``status().membership`` says so. Raises OperatorError
-        if it can't be.
+        Returns once the change is durable here. It is committed when ``status().membership`` shows it. Raises
+        OperatorError if the change is rejected.
         """
         await self._ask(lambda now: self._raft.add(node, member.place, now))
 
     async def remove(self, node: NodeName) -> None:
-        """Let a node leave, if this one leads; it may be this one. Returns and raises as ``add`` does."""
+        """Remove a member, which may be this node. Only the leader can; it returns and raises as adding one does."""
         await self._ask(lambda now: self._raft.remove(node, now))
 
     async def guard(self) -> None:
-        """Have the cluster withstand members that lie, if this node leads. Returns and raises as ``add`` does."""
+        """Enable BFT mode. Only the leader can; it returns and raises as adding a member does."""
         await self._ask(self._raft.guard)
 
     async def transfer(self, target: NodeName | None = None) -> bool:
-        """Begin to hand leadership over (``Raft.transfer``); False if this node can't."""
+        """Start a leadership transfer (``Raft.transfer_leadership``), and return whether it started."""
         return await self._ask(lambda now: self._raft.transfer(now, target))
 
     async def resign(self) -> bool:
-        """Begin to resign (``Raft.resign``); False if this node does not lead, or is the only one."""
+        """Start to resign (``Raft.resign``). Returns False if this node is not the leader, or is the only voter."""
         return await self._ask(self._raft.resign)
 
     def live_peers(self) -> frozenset[NodeName]:
-        """Return the peers from which anything authentic came lately."""
+        """Return the peers that recently sent an authenticated message."""
         return self._liveness.live(self._clock())
 
     def snapshot(self) -> bytes | None:
-        """Return the newest snapshot, for a follower that asks for it; None without one."""
+        """Return the latest snapshot, encoded for a follower that requests it; None if there is none."""
         snapshot = self._raft.log.snapshot
         return None if snapshot is None else encode_snapshot(snapshot)
 
     def install(self, sender: NodeName, content: bytes) -> None:
-        """Take in a snapshot that ``StateMachine.fetch_snapshot`` asked for. Raises RemoteError if it is not valid."""
+        """Handle a snapshot requested by ``StateMachine.fetch_snapshot``. Raises RemoteError if it is malformed."""
         snapshot = decode_snapshot(content)
         self._inbox.append(lambda now: self._raft.install(sender, snapshot, now))
         self._awake.set()
 
     @property
     def faults(self) -> dict[str, str]:
-        """What is wrong with the logs of this cluster: sentences, by what they are about."""
+        """The current consensus faults, as messages keyed by subject."""
         stranger = self._raft.stranger
-        told = {} if stranger is None else {"members": f"{stranger} says that others vote than cluster.members names"}
+        told = {} if stranger is None else {"members": f"{stranger} reports voters that differ from cluster.members"}
         ahead = {"signing": _AHEAD} if self._raft.is_ahead else {}
         return {**self._losses.faults, **told, **ahead}
 
     def status(self) -> ConsensusStatus:
-        """Return how consensus stands on this node."""
         return status_of(self._raft)
 
-    # --- the loop -----------------------------------------------------------------------------------------------------
+    # --- event loop ---------------------------------------------------------------------------------------------------
 
     async def _ask(self, question: Callable[[Monotonic], T]) -> T:
-        """Put a question to the core in its turn; answer when what it caused is durable and sent."""
+        """Run a call on the core inside the loop, and return its result once the resulting ``Ready`` is executed."""
         carried_out: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         answers: list[T] = []
 
@@ -242,12 +241,12 @@ class ConsensusDriver:
         return answers[0]
 
     async def _answer(self, answer: asyncio.Future[T]) -> T:
-        """Wait for an answer, or for the end of this driver, which is one too."""
+        """Wait for a future. Raises if the driver stops first."""
         waiting: list[asyncio.Future[T] | asyncio.Task[None]] = [answer, self._task]
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
             await asyncio.shield(self._task)
-            raise ApplianceError("consensus on this node has ended")
+            raise ApplianceError("consensus has stopped on this node")
         return answer.result()
 
     def _on_message(self, sender: NodeName, content: bytes) -> None:
@@ -276,7 +275,7 @@ class ConsensusDriver:
         self._awake.set()
 
     def _accepts(self, entry: Entry) -> bool:
-        """Say whether a correct leader can have proposed an entry."""
+        """Return whether an entry passes the stateless checks, as every entry from a correct leader does."""
         if entry.kind != "members":
             return self._application.accepts(entry.data) if entry.kind == "data" else entry.kind == "leads"
         try:
@@ -289,13 +288,13 @@ class ConsensusDriver:
         self.refused[sender] += 1
         if self._complaints.allows((sender, reason), self._clock()):
             text = (
-                "consensus refuses a message of %s: %s; this node can't tell whether that one runs another version, is "
-                "damaged, or lies: compare the versions first (p2pfl-node status), then read its log"
+                "consensus rejected a message from %s: %s; that node may run another version, be damaged, or be "
+                "Byzantine: compare the versions first (p2pfl-node status), then read its log"
             )
             _log.warning(text, sender, reason, extra={"peer": sender})
 
     def forsake(self) -> None:
-        """Protect the leader no longer: see ``Raft.forsake``."""
+        """Stop honouring the leader's lease; see ``Raft.revoke_lease``."""
         self._inbox.append(lambda _: self._raft.forsake())
         self._awake.set()
 
@@ -305,7 +304,7 @@ class ConsensusDriver:
         self._awake.set()
 
     def introduce(self) -> None:
-        """Show all peers the certificates that this node knows: its own was renewed."""
+        """Send all known certificates to all peers, after this node's own was renewed."""
         for peer in self._partners.places.keys() - {self._me}:
             self._introduce_to(peer)
 
@@ -348,7 +347,7 @@ class ConsensusDriver:
             await self._sleep()
 
     async def _carry_out(self, ready: Ready) -> None:
-        """Durable first, then send, then apply (``Ready``); a failed write ends all."""
+        """Persist, then send, then apply (see ``Ready``). A failed write stops the driver."""
         answers, self._answers = self._answers, []
         if ready.must_save:
             await self._save(ready)
@@ -376,10 +375,10 @@ class ConsensusDriver:
         now = self._clock()
         members = members_of(self._raft.members, self._cluster)
         if self._me not in members:
-            # It is to join, or was removed and may be added again. The leader that adds it may be new to its log.
+            # This node is joining, or was removed and may be added again. Its log may not list the current leader.
             others = {name: place for name, place in self._cluster.members.items() if name != self._me}
             members = {**others, **members}
-        # A node that is being removed is a member until that is committed.
+        # A node that is being removed stays a member until the removal is committed.
         reached = {**members_of(self._raft.settled_members, self._cluster), **members}
         self._liveness.set_peers(reached.keys() - {self._me}, now)
         self._partners.set_members(reached, now)
@@ -393,13 +392,13 @@ class ConsensusDriver:
             self._application.fetch_snapshot(nodes)
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries, and make a snapshot wherever all nodes do."""
+        """Apply committed entries, and take a snapshot at each index where all nodes do."""
         log, done = self._raft.log, 0
         for count, entry in enumerate(entries, 1):
             if log.is_checkpoint(entry.index, self._compact_after):
                 self._application.on_committed(entries[done:count])
                 done = count
-                # Signatures don't cover the entries of version 0.1, so a guarded cluster passes none of them on.
+                # Signatures don't cover entries of release 0.1, so a cluster in BFT mode does not replicate them.
                 is_old = log.membership_at(entry.index).guarded and log.has_unchained
                 keep = 0 if is_old else self._compact_after // 2
                 self._raft.compact(entry.index, self._application.snapshot(), keep)
@@ -409,8 +408,8 @@ class ConsensusDriver:
 
     def _tell(self, change: RoleChange) -> None:
         if self._former_leader not in (None, change.leader):
-            # A leader that was replaced because it fell silent counts as down at once, so that neither the next round
-            # nor an envelope's stem waits for it. One that resigned was heard just now, and is connected.
+            # A leader that was replaced for being silent counts as down at once, so that neither the next round nor
+            # an anonymous route waits for it. A leader that resigned was just heard from, and is still connected.
             silent_s = 0.0 if self._former_leader in self._parted else self._settings.election_timeout_s / 2
             self._liveness.doubt(self._former_leader, silent_s, self._clock())
         self._former_leader = change.leader or self._former_leader
@@ -433,13 +432,13 @@ class ConsensusDriver:
             self._liveness.told(peer, now)
 
     def _sign_life(self) -> None:
-        # Whoever is met is shown at once what this node knew when it started.
+        # Ping new connections at once, so that the peer learns the prepared point with which this node started.
         peers = self._met.union(self._liveness.to_ping(self._clock()))
         self._met.clear()
         self._send([(peer, self._raft.sign_of_life()) for peer in sorted(peers)])
 
     async def _sleep(self) -> None:
-        """Wait for a message, a question or the next deadline."""
+        """Wait for a message, a call or the next deadline."""
         due = min(self._raft.next_deadline, self._liveness.next_ping)
         alarm = asyncio.get_running_loop().call_later(max(0.0, due - self._clock()), self._awake.set)
         try:

@@ -1,4 +1,4 @@
-"""The port through which consensus reaches the application that it serves."""
+"""The interfaces that consensus depends on: the replicated state machine, the signer and the transport."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
@@ -14,67 +14,61 @@ from appliance.raft.ready import CertifiedEntries, Role
 
 
 class StateMachine(Protocol):
-    """What the committed entries are applied to. All of it is called on the event loop, and must not block it.
+    """The application that committed entries are applied to. All methods run on the event loop, and must not block.
 
-    An error that any of these raises ends consensus on this node, as a disk that fails does.
+    An exception from any of them stops consensus on this node, as a disk failure does.
     """
 
     def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
-        """This node's role, its term, or the leader it knows has changed."""
+        """Handle a change of this node's role, term or known leader."""
 
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
-        """Entries are committed: in order, each once a process, at the start all that are known to be committed.
+        """Apply committed entries. They arrive in order, each once per process, and are replayed at startup.
 
-        Entries without meaning to the application (kinds ``leads`` and ``members``) are among them.
+        They include consensus' own entries (kinds ``leads`` and ``members``).
         """
 
     def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        """This can show auditors what was committed, and who may sign. After a start, some of it comes again."""
+        """Record committed entries with their QC, and the voter history, for audit. Some repeat after a restart."""
 
     def on_contradiction(self, found: Equivocation) -> None:
-        """Members have signed what can't both be honest."""
+        """Handle evidence that members have signed conflicting votes."""
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:
-        """These are the members now. This node is one of them, unless it was removed. Called at the start too."""
+        """Handle the current members, at startup and on each change. They include this node unless it was removed."""
 
     def accepts(self, data: bytes) -> bool:
-        """Say whether a correct leader can have proposed this: every node answers the same."""
+        """Return whether an entry's data passes the stateless checks. The result must be the same on every node."""
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        """Return why this node does not sign these entries; it is asked again with each heartbeat."""
+        """Return why this node must not sign the entries, or None. It is called again with each heartbeat."""
 
     def snapshot(self) -> bytes:
-        """Return all that the committed entries so far amount to."""
+        """Return the serialized state after all entries applied so far."""
 
     def restore(self, state: bytes) -> None:
-        """Replace everything by what ``snapshot`` returned: here before a restart, or on other nodes."""
+        """Replace the state with the result of ``snapshot``, from before a restart or from another node."""
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
-        """Ask nodes for their newest snapshots; what they answer goes to ``ConsensusDriver.install``."""
-
-
-# The port through which consensus signs, and checks what others have signed.
+        """Request these nodes' latest snapshots, and pass the responses to the consensus driver."""
 
 
 class Signatures(SigningKeys, Protocol):
-    """Signs as this node, and knows the others by their certificates."""
+    """Signs as this node, and verifies other nodes' signatures against their X.509 certificates."""
 
     unsure: bool
-    """A signature could not be checked, perhaps because a certificate is missing here."""
+    """Set when a signature could not be verified, possibly because a certificate is missing."""
 
     @property
     def certificates(self) -> list[bytes]:
-        """All that are known (DER): what a peer is to be shown."""
+        """All known certificates (DER), to send to peers."""
 
     def learn(self, certificate: bytes) -> None:
-        """Take in a certificate that somebody shows. Raises RemoteError if it is not a node's of this cluster."""
-
-
-# The port through which consensus talks with its peers.
+        """Add a certificate from a peer. Raises RemoteError if it is not a node certificate of this cluster."""
 
 
 class Transport(Protocol):
-    """Short messages between nodes that have proven their names. They may be lost, come late, and come twice."""
+    """Carries small messages between authenticated nodes. Messages may be lost, delayed or duplicated."""
 
     def attach(
         self,
@@ -82,10 +76,10 @@ class Transport(Protocol):
         met: Callable[[NodeName], None],
         parted: Callable[[NodeName], None],
     ) -> None:
-        """Have these called on the event loop: for what comes, and when a peer's connections begin and have ended."""
+        """Register callbacks, run on the event loop, for messages and for peers that connect or disconnect."""
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
-        """Talk to these from now on, and to nobody else."""
+        """Set the peers to communicate with, replacing the previous ones."""
 
     def send(self, peer: NodeName, content: bytes) -> None:
-        """Send to a peer; what can't be sent is lost."""
+        """Send a message to a peer, or drop it if it can't be sent."""

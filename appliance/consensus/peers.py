@@ -1,4 +1,4 @@
-"""Which peers are up: those from which anything authentic came lately. Pure."""
+"""Peer tracking: a ping-based failure detector, and the addresses of current and recently removed members. Sans-I/O."""
 
 from collections.abc import Collection, Mapping
 
@@ -6,17 +6,17 @@ from appliance.common.ids import Monotonic, NodeName
 from appliance.common.settings import Member
 
 PING_AFTER = 0.5, 2.0
-"""Seconds after the last word to a peer, when a ping goes to it: with few peers, and with many."""
+"""The idle time after which a peer is pinged: the minimum, for small clusters, and the maximum, for large ones."""
 
 PINGS_PER_S = 20
-"""Pings that a node with 40 peers or fewer sends at most: a cluster's pings grow with the square of its nodes."""
+"""A node's ping rate limit, which holds for up to 40 peers. A cluster's pings grow with the square of its size."""
 
 PAUSES_UP = 4
-"""A peer counts as up for so many pauses between pings after its last word: three pings may be lost."""
+"""A peer counts as live for this many ping intervals after its last message, so three pings may be lost."""
 
 
 class Liveness:
-    """When each peer was last heard, and last told anything."""
+    """A failure detector. It tracks when a message was last received from, and last sent to, each peer."""
 
     def __init__(self, peers: Collection[NodeName], now: Monotonic) -> None:
         self._heard: dict[NodeName, Monotonic] = {}
@@ -24,7 +24,7 @@ class Liveness:
         self.set_peers(peers, now)
 
     def set_peers(self, peers: Collection[NodeName], now: Monotonic) -> None:
-        """Watch these peers from now on."""
+        """Set the peers to track, and scale the ping interval to their number."""
         least, most = PING_AFTER
         self._pause = max(least, min(len(peers) / PINGS_PER_S, most))
         self._heard = {peer: heard for peer, heard in self._heard.items() if peer in peers}
@@ -35,7 +35,7 @@ class Liveness:
             self._heard[peer] = now
 
     def doubt(self, peer: NodeName, silent_s: float, now: Monotonic) -> None:
-        """Count a peer as down until it is heard again, if it was silent for ``silent_s`` seconds."""
+        """Count a peer as down until its next message, if it has been silent for at least ``silent_s`` seconds."""
         if now - self._heard.get(peer, now) >= silent_s:
             self._heard.pop(peer, None)
 
@@ -44,43 +44,40 @@ class Liveness:
             self._told[peer] = now
 
     def live(self, now: Monotonic) -> frozenset[NodeName]:
-        """Return the peers that are up."""
+        """Return the peers that count as live."""
         up_for_s = PAUSES_UP * self._pause
         return frozenset(peer for peer, heard in self._heard.items() if now - heard <= up_for_s)
 
     def to_ping(self, now: Monotonic) -> list[NodeName]:
-        """Return the peers to which a ping is due."""
+        """Return the peers that are due for a ping."""
         return [peer for peer, told in self._told.items() if now >= told + self._pause]
 
     @property
     def next_ping(self) -> Monotonic:
-        """When the next ping is due; never without peers."""
+        """The time of the next ping; infinity without peers."""
         return Monotonic(min(self._told.values(), default=Monotonic(float("inf"))) + self._pause)
 
 
-# With whom a node exchanges messages: the members, and for a while those that have left. Pure.
-
-
 FAREWELL_S = 60.0
-"""Seconds for which a removed node is still heard. If it missed its removal, it asks for votes, and is told."""
+"""How long a removed node stays a peer. If it missed its removal, it requests votes, and gets the certified change."""
 
 
 class PeerAddresses:
-    """Where each of them is reached."""
+    """The addresses of the members, and of removed members during their grace period."""
 
     def __init__(self) -> None:
         self._members: dict[NodeName, Member] = {}
         self._left: dict[NodeName, tuple[Member, Monotonic]] = {}
 
     def set_members(self, members: Mapping[NodeName, Member], now: Monotonic) -> None:
-        """These are the members now."""
+        """Set the current members, and start the grace period of those that are gone."""
         until = Monotonic(now + FAREWELL_S)
         left = {**self._left, **{name: (member, until) for name, member in self._members.items()}}
         self._left = {name: place for name, place in left.items() if name not in members}
         self._members = dict(members)
 
     def expire(self, now: Monotonic) -> bool:
-        """Forget those that left long ago; say whether there were any."""
+        """Drop removed members whose grace period is over, and return whether there were any."""
         staying = {name: (member, until) for name, (member, until) in self._left.items() if now < until}
         expired, self._left = len(staying) < len(self._left), staying
         return expired

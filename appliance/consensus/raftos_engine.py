@@ -1,6 +1,6 @@
-"""Upstream raftos 0.2.6, unchanged, behind the driver's interface. It is unsafe (docs/internals/consensus.md).
+"""An adapter for unmodified upstream raftos 0.2.6, with the driver's interface. Unsafe: docs/internals/consensus.md.
 
-Its state is global to the process, so a process runs one.
+raftos keeps process-global state, so a process can run only one instance.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class RaftosStanding(NamedTuple):
-    """The term, the members, and how often each has led as far as committed entries tell."""
+    """The term, the membership, and how often each member has led according to the committed entries."""
 
     term: Term
     membership: Membership
@@ -39,11 +39,11 @@ class RaftosStanding(NamedTuple):
 
 
 class RaftosEngine:
-    """Consensus of one node by upstream raftos; used as ``ConsensusDriver`` is, and calls back as it does.
+    """Runs consensus on one node with raftos. It has the interface and callbacks of ``ConsensusDriver``.
 
-    Upstream has no first entry of a term, without which a leader may not act: this class proposes it on each election.
+    A leader may act only once an entry of its term is committed. raftos appends none, so this class does on election.
 
-    Raises OperatorError if raftos is not installed, and on entry.
+    Raises OperatorError if raftos is not installed, and on entry if the port is unavailable.
     """
 
     def __init__(
@@ -121,15 +121,15 @@ class RaftosEngine:
         self._node.stop()
 
     async def wait(self) -> None:
-        """Return never; raises what ended consensus, such as a StateError of ``on_committed``."""
+        """Wait until consensus fails, and raise the error, such as a StateError from ``on_committed``."""
         await asyncio.shield(self._task)
 
     async def propose(self, data: bytes) -> tuple[Index, Term] | None:
-        """Propose an entry: its index and term, in a file but not durable; None if this node does not lead."""
+        """Propose an entry, and return its index and term; None if this node is not the leader. There is no fsync."""
         return self._write("data", data) if self._role is Role.LEADER else None
 
     async def resign(self) -> bool:
-        """Become a follower; who is next is chance. False if this node does not lead, or is the only one."""
+        """Step down; the next leader is random. Returns False if this node is not the leader, or is the only member."""
         if self._role is not Role.LEADER or len(self._ids) == 1:
             return False
         self._node.state.to_follower()
@@ -137,49 +137,48 @@ class RaftosEngine:
         return True
 
     async def add(self, node: NodeName, member: Member) -> None:  # noqa: ARG002 - part of the interface
-        """Refuse."""
-        raise OperatorError(f"{node} can't be added: the engine raftos knows no other members than it began with")
+        """Raise OperatorError."""
+        raise OperatorError(f"{node} can't be added: the raftos engine does not support membership changes")
 
     async def remove(self, node: NodeName) -> None:
-        """Refuse."""
-        raise OperatorError(f"{node} can't be removed: the engine raftos knows no other members than it began with")
+        """Raise OperatorError."""
+        raise OperatorError(f"{node} can't be removed: the raftos engine does not support membership changes")
 
     async def guard(self) -> None:
-        """Refuse."""
-        raise OperatorError("the engine raftos believes each member; nothing protects a cluster that it runs")
+        """Raise OperatorError."""
+        raise OperatorError("the raftos engine trusts every member, and has no Byzantine fault tolerance")
 
     def snapshot(self) -> None:
-        """Return None: upstream's log only grows."""
+        """Return None, because raftos has no snapshots."""
 
     def install(self, sender: NodeName, content: bytes) -> None:  # noqa: ARG002 - part of the interface
-        """Refuse: upstream never asks for a snapshot."""
-        raise RemoteError(f"{sender} sends a snapshot that nobody asked for")
+        """Raise RemoteError, because raftos never requests a snapshot."""
+        raise RemoteError(f"{sender} sent an unsolicited snapshot")
 
     def live_peers(self) -> frozenset[NodeName]:
-        """Return the peers from which anything came lately."""
+        """Return the peers that recently sent a message."""
         return self._liveness.live(self._clock())
 
     def forsake(self) -> None:
-        """Upstream keeps its leader for as long as it hears it."""
+        """Do nothing: raftos follows a leader for as long as it receives its heartbeats."""
 
     def restore_lease(self) -> None:
-        """There is nothing to undo."""
+        """Do nothing: the lease is never revoked."""
 
     def introduce(self) -> None:
-        """Upstream signs nothing."""
+        """Do nothing: raftos uses no certificates."""
 
     def status(self) -> RaftosStanding:
-        """Return how consensus stands on this node."""
         return RaftosStanding(self._node.state.storage.term, membership_of(self._cluster), dict(self._turns))
 
-    # --- what upstream calls, and does not --------------------------------------------------------------------------
+    # --- hooks into raftos --------------------------------------------------------------------------------------------
 
     @property
     def _role(self) -> Role:
         return Role(type(self._node.state.state).__name__.lower())
 
     def _write(self, kind: str, data: bytes) -> tuple[Index, Term]:
-        """As its ``execute_command`` does, without the future that nobody resolves when leadership is lost."""
+        """Append like raftos' ``execute_command``, but without its future, which hangs if leadership is lost."""
         leader = self._node.state.state
         term: Term = leader.log.write(leader.storage.term, {kind: base64.b64encode(data).decode()})["term"]
         asyncio.ensure_future(leader.append_entries())  # noqa: RUF006 - as upstream does
@@ -205,18 +204,18 @@ class RaftosEngine:
                 self._failure = self._failure or error
 
     def _apply(self, command: dict[str, str]) -> None:
-        """Called by upstream for each entry it takes for committed, before it counts it as applied."""
+        """Apply one entry. raftos calls this for each entry that it considers committed, before marking it applied."""
         self._observe()
         log = self._node.state.log
         index = log.last_applied + 1
         kind, text = next(iter(command.items()))
         entry = Entry(index, log[index]["term"], "data" if kind == "data" else "leads", base64.b64decode(text))
-        if kind != "data":  # "leads", or "no-op" of version 0.1
+        if kind != "data":  # "leads", or "no-op" of release 0.1
             self._turns[entry.data.decode()] += 1
         self._application.on_committed((entry,))
 
     def _observe(self) -> None:
-        """Tell of a change; upstream tells of few, so this is asked after each message and each heartbeat."""
+        """Report a change of role, term or leader. raftos reports few, so each message and heartbeat calls this."""
         seen = (self._role, self._node.state.storage.term, self._names.get(self._raftos.get_leader()))
         if seen != self._told:
             self._told = seen

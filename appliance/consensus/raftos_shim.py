@@ -1,4 +1,4 @@
-"""What it takes to run upstream raftos 0.2.6, unchanged, on a Python that is ten years newer than it."""
+"""Compatibility shims for running unmodified upstream raftos 0.2.6 on current Python versions."""
 
 import asyncio
 import importlib.util
@@ -18,7 +18,7 @@ SECRET_SIZE = 32
 
 
 def require() -> None:
-    """Raise OperatorError, which says what to install, if the package is not there."""
+    """Raise OperatorError, with the command to install it, if raftos is not installed."""
     if importlib.util.find_spec("raftos") is None:
         raise OperatorError(
             'consensus.engine is "raftos", which is not installed: pip install --no-deps raftos==0.2.6, '
@@ -27,7 +27,7 @@ def require() -> None:
 
 
 def read_secret(settings: Consensus) -> bytes:
-    """Read the secret that upstream's cipher wants. Raises OperatorError, in one sentence, if it can't be used."""
+    """Read the shared secret for raftos' cipher. Raises OperatorError if it is missing or unusable."""
     path = settings.raftos_secret
     if path is None:
         raise OperatorError("consensus.raftos_secret is missing; it names a file of 32 random bytes")
@@ -41,14 +41,14 @@ def read_secret(settings: Consensus) -> bytes:
 
 
 def load() -> Any:
-    """Import the package. Raises OperatorError as ``require`` does.
+    """Import and patch raftos. Raises OperatorError if it is not installed.
 
-    It imports msgpack, which only its own serializer calls; asyncio.Queue has had no ``loop`` since Python 3.10, and
-    asyncio.futures no InvalidStateError since 3.8.
+    raftos imports msgpack, which only its default serializer uses. It also needs the ``loop`` argument of asyncio.Queue
+    (removed in Python 3.10) and asyncio.futures.InvalidStateError (moved in 3.8).
     """
     require()
     sys.modules.setdefault("msgpack", types.ModuleType("msgpack"))
-    import raftos  # noqa: PLC0415 - only where it is chosen
+    import raftos  # noqa: PLC0415 - an optional dependency
 
     def queue(loop: asyncio.AbstractEventLoop) -> asyncio.Queue[Any]:  # noqa: ARG001 - upstream passes it by name
         return asyncio.Queue()
@@ -59,7 +59,7 @@ def load() -> Any:
 
 
 class JsonSerializer:
-    """For its log and datagrams. A line of JSON holds no newline, by which its log tells entries apart."""
+    """The serializer for raftos' log and datagrams. Its log is newline-delimited, and compact JSON has no newlines."""
 
     @staticmethod
     def pack(data: object) -> bytes:
@@ -72,7 +72,7 @@ class JsonSerializer:
 
 @dataclass(frozen=True, slots=True)
 class TolerantCryptor:
-    """Its own cryptor; what can't be opened becomes an empty message, where upstream raises into the event loop."""
+    """Wraps raftos' cryptor. Undecryptable data becomes an empty message instead of an exception in the event loop."""
 
     upstream: Any
 

@@ -1,4 +1,4 @@
-"""Tells people whose consensus log went back or contradicts itself: in the node's log once, in its status."""
+"""The consensus status of a node, and the reporting of amnesia faults and equivocation to operators."""
 
 import logging
 from dataclasses import dataclass
@@ -10,17 +10,15 @@ from appliance.raft.membership import Membership
 from appliance.raft.messages import Index
 from appliance.raft.ready import Role
 
-# How consensus stands on a node.
-
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """What can be told about consensus on this node.
+    """A point-in-time view of consensus on this node.
 
     Attributes:
-        first_index: the first entry that is in the log still, and not only in a snapshot.
-        settled: this node leads, and its first entry is committed: it may act as the leader.
-        membership: the latest that is committed.
+        first_index: the first entry that is not compacted.
+        is_established_leader: this node leads and has committed an entry of its term, so it may act as the leader.
+        membership: the latest committed one.
         turns: how often each member has led.
     """
 
@@ -36,7 +34,6 @@ class ConsensusStatus:
 
 
 def status_of(raft: Raft) -> ConsensusStatus:
-    """Return what can be told of a core."""
     log = raft.log
     return ConsensusStatus(
         role=raft.role,
@@ -55,34 +52,34 @@ _log = logging.getLogger(__name__)
 
 
 class LogFaultMonitor:
-    """What is wrong with the logs of this cluster.
+    """Tracks amnesia faults and equivocations for ``status``, and logs each when it appears and when it clears.
 
     Attributes:
-        faults: one sentence for each log, by what it is about.
+        faults: one message per affected node, keyed by subject.
     """
 
     def __init__(self) -> None:
         self.faults: dict[str, str] = {}
 
     def observe(self, raft: Raft) -> None:
-        """Look at what consensus noticed."""
+        """Update the faults from the core's detectors."""
         faults = {f"log of {loss.node}": _loss(loss) for loss in raft.losses}
         faults |= {f"log of {node}": _CONTRADICTS for found in raft.contradictions for node in found.nodes}
         for about in faults.keys() - self.faults.keys():
             _log.warning("%s: %s", about, faults[about], extra={"is_news": True})
         for about in self.faults.keys() - faults.keys():
-            _log.info("%s: it is in order again", about, extra={"is_news": True})
+            _log.info("%s: the fault has cleared", about, extra={"is_news": True})
         self.faults = faults
 
 
 _CONTRADICTS = (
-    "its node has signed claims that contradict each other. Either it lies, or somebody ran an old copy of its "
-    "state folder. Compare p2pfl-node model list on all nodes: if they differ, the lineage has forked"
+    "the node has signed conflicting votes. Either it is Byzantine, or an old copy of its state directory was "
+    "started. Compare p2pfl-node model list on all nodes: if they differ, the lineage has forked"
 )
 
 
 def _loss(loss: LostEntries) -> str:
     return (
-        f"it went back from entry {loss.held} to entry {loss.end}: somebody emptied its folder, or restored an old "
-        f"copy. The leader fills it again. If there is no leader, start the nodes that are down"
+        f"it was rolled back from entry {loss.held} to entry {loss.end}: its directory was erased, or restored from an "
+        f"old copy. The leader will replicate the missing entries. If there is no leader, start the nodes that are down"
     )

@@ -1,4 +1,4 @@
-"""To whom a node gives its vote (paper, 5.2 and 5.4.1), and whom it lets stand (thesis, 9.6)."""
+"""Elections: counting votes as a candidate, and granting votes (paper, 5.2 and 5.4.1) and pre-votes (thesis, 9.6)."""
 
 import enum
 from collections import Counter
@@ -13,11 +13,9 @@ from appliance.raft.membership import Membership
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, Vote
 from appliance.raft.quorum_certificates import SigningKeys, content_of
 
-# The votes of one election.
-
 
 class ElectionOutcome(enum.Enum):
-    """How an election stands."""
+    """The result of an election so far."""
 
     PENDING = "pending"
     WON = "won"
@@ -25,7 +23,7 @@ class ElectionOutcome(enum.Enum):
 
 
 class Tally:
-    """The votes of one election, by voter, so that a message that comes twice counts once."""
+    """The votes of one election, keyed by voter so that a duplicate message counts once."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -35,10 +33,10 @@ class Tally:
         self._forgetful: set[NodeName] = set()
 
     def record(self, voter: NodeName, granted: bool, signature: bytes = b"", *, forgetful: bool = False) -> None:
-        """Note one answer; a vote once given stands, and a node that has no vote is not counted.
+        """Record one reply. A granted vote is final, and replies from non-voters are ignored.
 
         Args:
-            forgetful: the voter's log went back, so the voter may not know what it should refuse.
+            amnesiac: the voter has lost log entries, so it may grant a vote that it should reject.
         """
         if voter not in self._membership.voters or voter in self.granted:
             return
@@ -52,16 +50,16 @@ class Tally:
 
     @property
     def missing(self) -> frozenset[NodeName]:
-        """The voters that have not voted for this candidate. One that refused a trial may still grant it later."""
+        """The voters that have not granted their vote. One that rejected a pre-vote may still grant it later."""
         return frozenset(self._membership.voters) - self.granted.keys()
 
     @property
     def outcome(self) -> ElectionOutcome:
-        """Won by a quorum; lost once too few are left to reach it.
+        """WON with a quorum; LOST once too few voters remain to reach one.
 
-        A forgetful voter is as bad as a liar. So no more of them count than the cluster bears liars, unless all members
-        gave their vote: each committed entry is on one of the others, as long as the forgetful ones are no quorum. So a
-        cluster of two gets over the loss of one disk.
+        An amnesiac voter counts as Byzantine, so at most f such votes count. The exception is a unanimous vote: as long
+        as the amnesiac voters are not a quorum, each committed entry is on one of the others. This lets a cluster of
+        two survive the loss of one disk.
         """
         needed, members = self._membership.quorum, len(self._membership.voters)
         sound = len(self.granted) - len(self._forgetful)
@@ -71,22 +69,19 @@ class Tally:
         return ElectionOutcome.LOST if members - len(self._refused) < needed else ElectionOutcome.PENDING
 
 
-# Standing for election (paper, 5.2), and the trial before it (PreVote; thesis, 9.6).
-
-
 FAVOUR = 0.5
-"""Election timeouts for which a node grants trials to one candidate only, unless a better one asks."""
+"""Election timeouts for which a node grants pre-votes to only one candidate, unless a higher-priority one asks."""
 
 
 class Campaign:
-    """One election in which a node stands.
+    """This node's candidacy in one pre-vote or election.
 
     Args:
-        request: what it asks the voters.
-        voters: those whose votes count.
+        request: the request to send to the voters.
+        voters: the membership whose votes count.
 
     Attributes:
-        ask_again: when to ask once more, because messages get lost, and voters change their mind about a trial.
+        retry_at: the time of the next retransmission. Messages get lost, and a rejected pre-vote may be granted later.
     """
 
     def __init__(
@@ -109,17 +104,17 @@ class Campaign:
 
     @property
     def is_trial(self) -> bool:
-        """Whether this asks if the election could be won, and disturbs nobody."""
+        """Whether this is a pre-vote, which changes no node's term."""
         return self.request.trial
 
     def ask(self, now: Monotonic) -> list[NodeName]:
-        """Return the voters to ask now: those that have not given their vote. The intervals grow."""
+        """Return the voters that have not granted their vote, and schedule the next retry with exponential backoff."""
         self.ask_again = Monotonic(now + self._interval)
         self._interval *= 2
         return sorted(self._tally.missing)
 
     def take(self, voter: NodeName, reply: RequestVoteReply, *, forgetful: bool) -> None:
-        """Count an answer, if it is one to this election. ``forgetful``: see ``Tally.record``."""
+        """Count a reply if it belongs to this campaign. For ``amnesiac``, see ``Tally.record``."""
         if reply.trial != self.is_trial or (reply.granted and reply.term != self.request.term):
             return
         if reply.granted and not self._keys.has_signed(voter, content_of(self._claim), reply.signature):
@@ -129,19 +124,18 @@ class Campaign:
 
     @property
     def votes(self) -> QuorumCertificate:
-        """Once this node has won: what shows the others that it may stand, or that it leads."""
+        """The granted votes. Once the campaign is won, they are its pre-vote QC or election QC."""
         return QuorumCertificate(self._claim, dict(self._tally.granted))
 
     @property
     def outcome(self) -> ElectionOutcome:
-        """How the election stands."""
         return self._tally.outcome
 
 
 class PreVoteGrant:
-    """The one candidate whose trials a node grants: if two won theirs at once, they would split the votes.
+    """Restricts a node's pre-votes to one preferred candidate, because two winners would split the real vote.
 
-    It doesn't bind real votes, so it can't harm safety. It ends by itself, so it can't stop elections.
+    It does not bind real votes, so it can't affect safety. It expires, so it can't block elections.
     """
 
     def __init__(self, *, node: NodeName, log: Log, settings: Consensus, now: Monotonic) -> None:
@@ -153,7 +147,7 @@ class PreVoteGrant:
         self._in_vain: Counter[NodeName] = Counter()
 
     def choose(self, name: NodeName, now: Monotonic) -> None:
-        """Favour a node for a while."""
+        """Make a node the preferred candidate until the grant expires."""
         is_over = self._is_over(now)
         if is_over and self._name is not None:
             self._in_vain[self._name] += 1
@@ -165,21 +159,21 @@ class PreVoteGrant:
         return now >= self._since + FAVOUR * self._timeout_s
 
     def elected(self) -> None:
-        """Somebody leads: begin anew."""
+        """Reset the state, because a leader was elected."""
         self._name = None
         self._in_vain.clear()
 
     def give_up(self) -> None:
-        """This node has lost its trial. It must not refuse others for it: perhaps only they can win."""
+        """Drop this node's preference for itself after a lost campaign: perhaps only another node can win."""
         if self._name == self._node:
             self._name = None
 
     def allows(self, name: NodeName, now: Monotonic) -> bool:
-        """Say whether to grant a node its trial: the first that asks gets it, also if it asks again.
+        """Return whether a candidate may get this node's pre-vote. The first to ask gets it, also when it retries.
 
-        A node that was favoured in vain less often takes the favourite's place; of equals, one that has led less, and
-        then to the first by name. So one of many wins, though each is favoured by a few. And a node that asks without
-        end, but never stands, keeps nobody else from winning.
+        Another candidate preempts it if it has had fewer expired grants; ties go to the one that has led less often,
+        then to the first by name. So the voters converge on one candidate, and a node that keeps requesting pre-votes
+        without ever campaigning can't block the others.
         """
         return self._name in {None, name} or self._is_over(now) or self._rank(name) < self._rank(self._name or "")
 
@@ -188,22 +182,22 @@ class PreVoteGrant:
 
 
 SPENT = 2
-"""Election timeouts for which nobody lets a node stand again, after it got a vote or spoke as a leader.
+"""Election timeouts for which a node is denied pre-votes after it received a vote or sent a message as the leader.
 
-So a member that takes votes and does not lead, or leads and does nothing, can't take the next votes as well.
+This keeps a member that collects votes without leading, or leads without progress, from winning the next election too.
 """
 
 LEAP = 1000
-"""Terms by which nodes that come from version 0.1 can be apart: nothing proves the terms of that time."""
+"""The largest jump between terms of release 0.1, which have no QC."""
 
 
 class Ballot:
-    """A node's term, and its vote in it.
+    """A node's current term and vote, and the rules for granting votes.
 
     Attributes:
-        term: the latest that this node has reached.
-        voted_for: in this term.
-        risen: see ``HardState``.
+        term: the latest term that this node has entered.
+        voted_for: the candidate that it voted for in this term.
+        term_qc: the QC that justifies this term; see ``HardState.risen``.
     """
 
     def __init__(
@@ -226,18 +220,18 @@ class Ballot:
         self._timeout_s = settings.election_timeout_s
         self._spent: dict[NodeName, Monotonic] = {}
 
-    # --- the term -----------------------------------------------------------------------------------------------------
+    # --- term changes -------------------------------------------------------------------------------------------------
 
     def enter(self, term: Term, risen: QuorumCertificate | None) -> None:
-        """Move to a term, if it is a later one, or if it is certified and replaces a term of version 0.1."""
+        """Enter a term if it is later, or if it is certified and replaces a term of release 0.1."""
         if term > self.term:
             self.term, self.voted_for, self.risen = term, None, risen
         elif risen is not None and self._may_return_to(term):
-            # It may have voted in that term before, so its vote there counts as spent.
+            # This node may have voted in that term before, so its vote there counts as cast.
             self.term, self.voted_for, self.risen = term, self._node, risen
 
     def rise(self, proof: QuorumCertificate) -> bool:
-        """Move to another term if a quorum has let somebody stand in it, or has voted in it; say whether it has."""
+        """Enter the term of a valid pre-vote QC or election QC, and return whether the term changed."""
         claim = proof.claim
         is_news = claim.term > self.term or self._may_return_to(claim.term)
         valid = self._voters.check(proof) if is_news and claim.kind in {"trial", "vote"} else None
@@ -246,16 +240,16 @@ class Ballot:
         return valid is not None
 
     def _may_return_to(self, term: Term) -> bool:
-        """Say whether a certified term replaces this node's later term of version 0.1.
+        """Return whether an earlier certified term may replace this node's term of release 0.1.
 
-        The others can't follow it there, because certified terms rise one by one. Giving it up breaks no promise if
+        The other nodes can't jump to that term, because certified terms increase one at a time. Leaving it is safe if
         this node has signed no vote in it, and holds no entry of a term in between.
         """
         has_signed_nothing = self._is_unproven and self.voted_for in {None, self._node}
         return has_signed_nothing and self._log.last_term <= term < self.term
 
     def catch_up(self, term: Term) -> bool:
-        """Move to a voter's later term, or towards it, if nothing proves this node's own; say whether it did."""
+        """Move towards a voter's later term if this node's own is uncertified, and return whether the term changed."""
         if not self._is_unproven or term <= self.term:
             return False
         self.enter(min(term, self.term + LEAP), None)
@@ -263,23 +257,23 @@ class Ballot:
 
     @property
     def _is_unproven(self) -> bool:
-        """Whether this node reached its term in version 0.1, which signed nothing."""
+        """Whether this node entered its term under release 0.1, which had no signatures."""
         return self.risen is None and self.term > 0
 
-    # --- requests for votes -------------------------------------------------------------------------------------------
+    # --- vote requests ------------------------------------------------------------------------------------------------
 
     @property
     def has_vote(self) -> bool:
         """Whether this node may vote and campaign."""
         voters = self._voters.latest
-        # If a quorum needs every voter, the other one holds all that is committed.
+        # If a quorum needs every voter, the other voter holds every committed entry.
         return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
 
     @property
     def _is_joining(self) -> bool:
-        """Whether this node was started to join, and no leader has brought its log up to a certified entry yet.
+        """Whether this node was started to join, and no leader has replicated a certified entry to it yet.
 
-        A certificate that names it as a voter may be from before its state was erased, so that alone admits no node.
+        A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
         log, changes = self._log, self._voters.roll.changes
         if log.commit > 0 or self._evidence.proof is not None or self._node in log.membership_at(0).voters:
@@ -287,7 +281,7 @@ class Ballot:
         return not (changes and log.leads_to(changes[-1].proof.claim.mark))
 
     def grants(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
-        """Say whether a candidate gets what it asks for, and remember that. Ask only while no leader is protected."""
+        """Decide on a vote or pre-vote request, and record a grant. Call it only while no leader's lease holds."""
         both_vote = self.has_vote and candidate in self._voters.latest.voters
         if not both_vote or not self._is_fit(request):
             return False
@@ -310,30 +304,30 @@ class Ballot:
         return granted
 
     def spend(self, node: NodeName, now: Monotonic) -> None:
-        """A node got a vote, or spoke as a leader: do not let it stand again for a while."""
+        """Deny pre-votes to a node for a while, because it received a vote or sent a message as the leader."""
         self._spent[node] = Monotonic(now + SPENT * self._timeout_s)
 
     def _may_stand_in(self, request: RequestVote) -> bool:
-        """Say whether a pre-vote is for a term that this node supports.
+        """Return whether this node grants pre-votes for the request's term.
 
-        A candidate with a certified term can't leap to a term of version 0.1, so it may climb there one term at a time.
+        A candidate with a certified term can't jump to a term of release 0.1, so it may approach it one term at a time.
         """
         climbs = self._is_unproven and request.risen is not None and self._log.last_term < request.term <= self.term
         return climbs or self._is_next(request.term)
 
     def _is_next(self, term: Term) -> bool:
-        """Say whether somebody may ask to stand in a term: terms rise one by one."""
+        """Return whether a term may directly follow this node's. Certified terms increase one at a time."""
         return term == self.term + 1 or (self._is_unproven and self.term < term <= self.term + LEAP)
 
     def _is_fit(self, request: RequestVote) -> bool:
-        """Say whether a candidate has the latest proven mark that this node knows, or a later one, and can show it.
+        """Return whether the candidate's prepared point equals this node's, or is later and has a valid QC.
 
-        This takes the place of the comparison of logs (paper, 5.4.1): a liar's log may end anywhere.
+        This replaces Raft's comparison of logs (paper, 5.4.1), because a Byzantine node can claim any log.
         """
         mine, voters = self._evidence.mark, self._voters.latest
         if request.members != voters.key and (voters.guarded or mine != BEGINNING):
             return False
-        if request.proof is None:  # nothing was ever proven, as after version 0.1: then the logs decide
+        if request.proof is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
             is_later = self._log.is_up_to_date((request.last_term, request.last_index))
             return mine == request.mark == BEGINNING and is_later
         if request.mark == mine:

@@ -1,6 +1,7 @@
-"""What a node remembers of the others, so that it notices if one has forgotten what it signed.
+"""Detection of equivocation and amnesia faults.
 
-A log goes back if somebody empties its folder, or restores an old copy of it. Such a node may sign for another history.
+A node equivocates if it signs two conflicting votes. It has an amnesia fault if it has lost durable state, because its
+directory was erased or restored from an old copy. Such a node may sign a conflicting history.
 """
 
 from collections import OrderedDict
@@ -11,16 +12,13 @@ from appliance.common.ids import NodeName
 from appliance.raft.messages import NOTHING, End, Index, Ping, QuorumCertificate, Vote
 from appliance.raft.quorum_certificates import Voters
 
-# Members that signed two things, where an honest one signs one: too many lie, or an old log was restored.
-
-
 REMEMBERED = 100
-"""Proofs that are kept, the newest: where two histories part, each side has one for the same place."""
+"""The number of recent QCs to keep. Where two histories fork, each side has a QC for the same slot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Equivocation:
-    """Two proofs, and the members that signed both."""
+    """Two conflicting QCs, and the nodes that signed both. Too many nodes are Byzantine, or an old log was restored."""
 
     first: QuorumCertificate
     second: QuorumCertificate
@@ -28,12 +26,12 @@ class Equivocation:
 
 
 class EquivocationDetector:
-    """Compares each proof that comes with those that this node had before.
+    """Compares each incoming QC with the recent verified ones.
 
-    An honest member votes for one node in a term, and holds one history at one place.
+    A correct node votes for one candidate per term, and signs one hash per term and index.
 
     Attributes:
-        found: since the start of this node.
+        detected: the equivocations since this node started.
     """
 
     def __init__(self, voters: Voters) -> None:
@@ -42,17 +40,17 @@ class EquivocationDetector:
         self.found: list[Equivocation] = []
 
     def look(self, proof: QuorumCertificate) -> None:
-        """Compare a proof with a former one for the same place; check its signatures only if they differ."""
+        """Compare a QC with the recorded one for the same slot. Verify its signatures only if they conflict."""
         place = _place(proof.claim)
         known = None if place is None else self._known.get(place)
         if place is None or known is None or _said(known.claim) == _said(proof.claim):
             return
         if len(self.found) < REMEMBERED and (valid := self._voters.check(proof)) is not None:
-            del self._known[place]  # once is enough
+            del self._known[place]  # report each slot once
             self.found.append(Equivocation(known, valid, known.signatures.keys() & valid.signatures.keys()))
 
     def remember(self, valid: QuorumCertificate) -> None:
-        """Keep a proof whose signatures are all checked."""
+        """Record a verified QC."""
         place = _place(valid.claim)
         if place is not None:
             self._known.setdefault(place, valid)
@@ -61,7 +59,7 @@ class EquivocationDetector:
 
 
 def _place(claim: Vote) -> tuple[int, ...] | None:
-    """Return where an honest member says one thing only; None if it may say several, as in a trial."""
+    """Return the slot in which a correct node signs only one value; None for a pre-vote, where it may sign several."""
     match claim.kind:
         case "vote":
             return (claim.term,)
@@ -76,7 +74,7 @@ def _said(claim: Vote) -> object:
 
 @dataclass(frozen=True, slots=True)
 class LostEntries:
-    """A log went back: it had led to entry ``held``, and is known to lead to entry ``end``."""
+    """An amnesia fault: a node's prepared point fell from ``previous_index`` to ``current_index``."""
 
     node: NodeName
     held: Index
@@ -84,7 +82,7 @@ class LostEntries:
 
 
 class AmnesiaDetector:
-    """How far each member knew the log to be proven, by the proofs that it has signed, and by its signs of life."""
+    """Tracks each member's highest prepared point, from the commit QCs that it signed and from its own reports."""
 
     def __init__(self, signed: Mapping[NodeName, End]) -> None:
         self.signed = dict(signed)
@@ -92,37 +90,37 @@ class AmnesiaDetector:
         self._doubted: dict[NodeName, tuple[End, End]] = {}
 
     def learn(self, proof: QuorumCertificate) -> None:
-        """Remember who has signed."""
+        """Record the signers of a commit QC."""
         if proof.claim.kind == "sure":
             self._remember(proof.signatures, proof.claim.mark.end)
 
     def _remember(self, nodes: Iterable[NodeName], end: End) -> None:
-        # Another dictionary: what was handed out to be saved stays as it is.
+        # Copy on write: the dictionary in a ``HardState`` that is being persisted must not change.
         self.signed = {**self.signed, **{node: end for node in nodes if self.is_sound(node, end)}}
 
     def is_sound(self, node: NodeName, proven: End) -> bool:
-        """Say whether a node that knows this mark to be proven can still know all that it ever signed."""
+        """Return whether a node that reports this prepared point can still have everything that it signed."""
         return proven >= self.signed.get(node, NOTHING)
 
     def hear(self, node: NodeName, sign: Ping) -> None:
-        """Take in a sign of life. What a node knows when it starts must be as much as it ever knew."""
+        """Handle a ping. After a restart, a node must report at least the highest point recorded for it."""
         if not self.is_sound(node, sign.proven) and sign.start != self._starts.get(node):
             self._doubted[node] = self.signed[node], sign.proven
         self._starts[node] = sign.start
         self.note(node, sign.proven)
 
     def note(self, node: NodeName, proven: End) -> None:
-        """A node knows this mark to be proven."""
+        """Record the prepared point that a node reports, and clear its fault if it has caught up."""
         if node in self._doubted and proven >= self._doubted[node][0]:
             del self._doubted[node]
         self._remember([node], proven)
 
     @property
     def losses(self) -> list[LostEntries]:
-        """Whose logs went back, and are not complete again."""
+        """The nodes that have lost log entries and have not caught up again."""
         return [LostEntries(node, held[1], end[1]) for node, (held, end) in sorted(self._doubted.items())]
 
     def keep_only(self, members: Collection[NodeName]) -> None:
-        """Forget the nodes that were removed: one that is added again begins with an empty log."""
+        """Forget removed nodes, because a node that is added again starts with an empty log."""
         self.signed = {node: end for node, end in self.signed.items() if node in members}
         self._doubted = {node: ends for node, ends in self._doubted.items() if node in members}

@@ -1,4 +1,4 @@
-"""Following a leader that has shown who voted for it: its entries (paper, 5.3)."""
+"""The follower's side of log replication (paper, 5.3)."""
 
 from collections.abc import Callable
 
@@ -22,13 +22,13 @@ def append(
     guarded: bool,
     is_ahead: bool,
 ) -> AppendEntriesReply:
-    """Take in entries of the leader, and return what to answer.
+    """Append the leader's entries to the log, and return the reply.
 
     Args:
-        proven, is_ahead: see there.
-        guarded: the cluster bears liars, so each entry must be one that signatures cover.
+        certified_index, is_ahead: copied into the ``AppendEntriesReply``.
+        bft_mode: reject uncommitted entries that the hash chain does not cover.
 
-    Raises RemoteError on what no correct leader sends; nothing has changed then.
+    Raises RemoteError, and leaves the log unchanged, if no correct leader would send the message.
     """
     previous, term = message.previous, message.term
     if not log.leads_to(previous):
@@ -36,21 +36,21 @@ def append(
     _check(log, leader, message, accepts, guarded=guarded)
     agreed = log.merge(previous.index, message.entries, term)
     if agreed is None:
-        raise RemoteError("entries in the place of others that stand")
+        raise RemoteError("entries that overwrite committed ones, or ones of the same term")
     return AppendEntriesReply(term, True, agreed, proven, NOTHING, is_ahead)
 
 
 def _hint(log: Log, wanted: End) -> End:
-    """Return the end of this log as far as it can still equal the leader's (paper, end of 5.3)."""
+    """Return the last entry that may still match the leader's log (paper, end of 5.3)."""
     term, index = wanted
-    # If some leader of that term told different stories: begin where all agree.
+    # Same term and index but another hash: that term's leader equivocated, so fall back to the commit index.
     differs = log.term_at(index) == term
     index = log.commit if differs else log.last_up_to((term, min(index, log.last_index)))
     return log.term_at(index) or 0, index
 
 
 def _check(log: Log, leader: NodeName, message: AppendEntries, accepts: Accepts, *, guarded: bool) -> None:
-    """Raise RemoteError unless a correct leader can have proposed these entries."""
+    """Raise RemoteError unless a correct leader could have proposed these entries."""
     check_sequence(message)
     term, is_old = message.previous.term, is_unchained(message.previous)
     for entry in message.entries:
@@ -61,7 +61,7 @@ def _check(log: Log, leader: NodeName, message: AppendEntries, accepts: Accepts,
         term = entry.term
         if entry.index <= log.commit:
             continue
-        # What version 0.1 left is judged by nobody: it signed nothing, and its leaders were believed.
+        # Entries of release 0.1 can't be checked: it had no signatures, and trusted its leaders.
         if is_wrong or (guarded if is_old else not accepts(entry)):
             raise RemoteError("an entry that no correct leader proposes")
         if entry.kind == "members":

@@ -1,4 +1,4 @@
-"""What a node must not forget, beside its log."""
+"""A node's persistent state, besides its log."""
 
 from msgspec import field
 
@@ -8,10 +8,10 @@ from appliance.raft.messages import CertifiedConfigChange, End, Entry, Index, Qu
 
 
 class VoterHistory(Record, frozen=True):
-    """Who has voted, from the first voters that this node knew to the last.
+    """The chain of voter sets, from the first that this node knew to the current one.
 
     Attributes:
-        changes: each committed by the voters before it.
+        changes: in order; each was committed by the voters before it.
     """
 
     first: Membership
@@ -19,15 +19,15 @@ class VoterHistory(Record, frozen=True):
 
 
 class HardState(Record, frozen=True):
-    """What must be durable before anything that depends on it is said (paper, figure 2, "persistent state").
+    """State that must be durable before any message that depends on it is sent (paper, figure 2, "persistent state").
 
     Attributes:
-        risen: shows why this term was reached: the trials or the votes of a quorum. None in a new node, and after
-            version 0.1.
-        commit: an index that was committed when this was written; more may be committed since.
-        proof, entries: the latest proven mark, and the entries that led to it from what was committed then.
-        roll: of ``Voters``; None in a new node, and after version 0.1.
-        signed: of ``Memory``; may lack the newest.
+        risen: the term QC, a pre-vote QC or election QC that justifies ``term``. None on a new node, and after an
+            upgrade from 0.1.
+        commit: the commit index at the time of writing, and so a lower bound.
+        proof, entries: the QC of the latest prepared point, and the entries up to it that were uncommitted then.
+        roll: the voter history. None on a new node, and after an upgrade from 0.1.
+        signed: each member's highest prepared point, for ``AmnesiaDetector``. It may lag.
     """
 
     term: Term = 0

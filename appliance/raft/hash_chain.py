@@ -1,4 +1,4 @@
-"""Marks: the hash of each entry covers all entries before it, so that one hash names one history."""
+"""The log's hash chain. Each log point's hash covers the entries up to it, so it identifies one history."""
 
 import hashlib
 from collections.abc import Iterable
@@ -11,9 +11,9 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def unchained(end: End) -> LogPoint:
-    """Return the mark of a place that version 0.1 wrote, or of the beginning: the hash covers term and index alone.
+    """Return the point of an entry of release 0.1, or of the empty log. Its hash covers only the term and index.
 
-    Nodes of that version kept different parts of their logs, so they can't all calculate a hash of the whole log.
+    Nodes of that release retained different parts of their logs, so they can't all compute a hash of the whole log.
     """
     return LogPoint(*end, hashlib.sha256(_encoder.encode(end)).digest())
 
@@ -22,24 +22,24 @@ BEGINNING = unchained(NOTHING)
 
 
 def is_unchained(mark: LogPoint) -> bool:
-    """Say whether entries that lead to a mark are not covered by it."""
+    """Return whether a point's hash does not cover the entries up to it."""
     return mark == unchained(mark.end)
 
 
 def following(mark: LogPoint, entry: Entry) -> LogPoint:
-    """Return the mark of the entry after a mark. The first leader of this version begins the chain."""
+    """Return the point of the entry that follows a point. The first ``leads`` entry starts the chain."""
     if entry.kind != "leads" and is_unchained(mark):
         return unchained((entry.term, entry.index))
     return LogPoint(entry.term, entry.index, along(mark.chain, [digest_of(entry)]))
 
 
 def digest_of(entry: Entry) -> Hash:
-    """Return the hash of one entry alone."""
+    """Return the hash of a single entry."""
     return hashlib.sha256(_encoder.encode(entry)).digest()
 
 
 def along(chain: Hash, digests: Iterable[Hash]) -> Hash:
-    """Return the hash of a log that goes on with the entries of these hashes."""
+    """Return the chain hash after appending the entries with these hashes."""
     for digest in digests:
         chain = hashlib.sha256(chain + digest).digest()
     return chain

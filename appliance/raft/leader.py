@@ -1,4 +1,4 @@
-"""The leader's part: what it knows of each follower, replication, the quorum it must keep, and handing over."""
+"""The leader's side of consensus: replication, commitment, membership changes, CheckQuorum and leadership transfer."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,33 +28,30 @@ from appliance.raft.messages import (
 from appliance.raft.proposal import Proposal, Validate
 from appliance.raft.quorum_certificates import SigningKeys, VoteCollector, content_of
 
-# What a leader knows of one follower.
-
-
 WINDOW = 64
-"""A message goes out only while no more entries than this wait for a follower's answer.
+"""Flow control: entries are sent to a follower only while at most this many are unacknowledged.
 
-So at most 65 messages are on their way, which a socket's default buffer holds. The last one may pass the window. If it
-were cut there, each answer would bring a message with as few entries as that answer acknowledged.
+So at most 65 messages are in flight, which fit a socket's default buffer. The last batch may exceed the window. If it
+were cut at the window, each reply would trigger a batch with only as many entries as that reply acknowledged.
 """
 
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """What the leader knows of one follower (paper, figure 2, "volatile state on leaders").
+    """The leader's view of one follower (paper, figure 2, "volatile state on leaders").
 
     Attributes:
-        match: the follower's log equals the leader's up to here, by its own word. What is committed, signatures say.
-        next: the next entry to send.
-        probing: it is not known yet where the logs part, or something was lost; so one message goes out at a time.
-        heard: when it last answered; None if not in this term.
-        window: ``WINDOW`` at most. A refusal halves it, and each acknowledgement adds one, as in TCP. Without this,
-            most messages come too early in a network that changes their order.
-        match_at_heartbeat: ``match`` when the last heartbeat went out; no progress since then means a loss.
-        proven: what it knows to be proven and committed, by its own word.
-        was_shown: it was shown the votes since the last heartbeat.
-        doubts: how often it has seen them, and not followed.
-        is_ahead: it has voted in a later term, and can't sign.
+        match: the highest index that the follower reports as replicated. Commitment depends on signatures instead.
+        next: the index of the next entry to send.
+        probing: the point where the logs diverge is unknown, or a message was lost; send one message at a time.
+        last_reply_at: None if it has not replied in this term.
+        window: at most ``MAX_INFLIGHT_ENTRIES``. A rejection halves it and each acknowledgement adds one, as in TCP.
+            Without this, most messages arrive out of order on a network that reorders them.
+        match_at_heartbeat: ``match`` at the last heartbeat. No progress since then indicates a lost message.
+        certified_index: the index that it reports as both prepared and committed.
+        election_qc_sent: the election QC was sent to it since the last heartbeat.
+        election_qc_rejections: how often it did not follow although the election QC had been sent.
+        is_ahead: it has entered a later term, and can't sign.
     """
 
     next: Index
@@ -72,17 +69,18 @@ class FollowerProgress:
 Send = Callable[[NodeName, RaftMessage], None]
 
 DOUBTS = 3
-"""If a follower was shown the votes so often, and still does not follow, it can't judge them."""
+"""After this many rejections, the leader assumes that a follower can't verify the election QC."""
 
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """A leadership transfer under way (thesis, 3.10).
+    """A leadership transfer in progress (thesis, 3.10).
 
     Attributes:
-        target: None while no live follower is fit (only a resignation waits for one).
-        resign: at the deadline the leader steps down; else it gives the transfer up and leads on.
-        others_know: the others were told not to mind. They are told a round trip before the target stands.
+        target: None while no live follower is up to date. Only a resignation waits for one.
+        resign: at the deadline the leader steps down. Otherwise it aborts the transfer, and continues to lead.
+        announced: the other followers were told to release the lease. That happens one round trip before the target
+            campaigns.
     """
 
     target: NodeName | None
@@ -92,7 +90,7 @@ class LeadershipTransfer:
 
 
 class LeaderState:
-    """One term as a leader."""
+    """The state and behaviour of a leader during one term."""
 
     def __init__(
         self,
@@ -126,25 +124,25 @@ class LeaderState:
         self.take_members()
 
     def begin(self, now: Monotonic) -> None:
-        """Append the first entries of this term, and tell everybody who leads."""
+        """Send the election QC to all followers, and append the first entries of this term."""
         for name, follower in self._followers.items():
             self._introduce(name, follower)
-        # Entries of former terms are committed only through one of this term (figure 8; thesis, 6.4).
+        # Entries of earlier terms are committed only through an entry of this term (paper, figure 8; thesis, 6.4).
         self.append("leads", self._node.encode())
         if not self._log.membership_index:
-            # From now on the log says who the members are, and not what each node was told when it began.
+            # From here on the log defines the membership, instead of each node's configuration.
             self.append("members", encode_membership(self._log.membership))
         self.heartbeat(now)
         self._sign_own()
 
     @property
     def next_deadline(self) -> Monotonic:
-        """When ``tick`` must be called."""
+        """The time at which ``tick`` must be called next."""
         due = min(self.heartbeat_due, self.quorum_lost_at)
         return due if self.handover is None else min(due, self.handover.deadline)
 
     def tick(self, now: Monotonic) -> bool:
-        """Do what is due; False if this node must step down."""
+        """Run the expired timers. Return False if this node must step down."""
         over = self.handover is not None and now >= self.handover.deadline
         if now >= self.quorum_lost_at or (over and self.resigning):
             return False
@@ -156,15 +154,15 @@ class LeaderState:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether a follower can't judge the votes, because the voters have changed since."""
+        """Whether a follower can't verify the election QC, because the voters have changed since the election."""
         others_vote = self._votes.claim.members != self._voters.latest.key
         return others_vote and any(follower.doubts >= DOUBTS for follower in self._followers.values())
 
-    # --- who must agree -----------------------------------------------------------------------------------------------
+    # --- quorum and followers -----------------------------------------------------------------------------------------
 
     @property
     def quorum_lost_at(self) -> Monotonic:
-        """When the leader must step down unless it hears from more followers (CheckQuorum; thesis, 6.2)."""
+        """The time at which the leader steps down unless more followers reply (CheckQuorum; thesis, 6.2)."""
 
         def heard(follower: FollowerProgress) -> float:
             return self.since if follower.heard is None or follower.is_ahead else follower.heard
@@ -172,17 +170,17 @@ class LeaderState:
         return Monotonic(self._reached(float("inf"), heard) + self._settings.election_timeout_s)
 
     def _reached(self, own: Number, of: Callable[[FollowerProgress], Number]) -> Number:
-        """Return the largest number that a quorum of the voters has reached."""
+        """Return the largest value that a quorum of the voters has reached."""
         voters = self._voters.latest
         return reached([own if n == self._node else of(self._followers[n]) for n in voters.voters], voters.quorum)
 
     def _live(self, now: Monotonic) -> frozenset[NodeName]:
-        """Return the followers that answered within the last two election timeouts."""
+        """Return the followers that replied within the last two election timeouts."""
         oldest = now - 2 * self._settings.election_timeout_s
         return frozenset(n for n, f in self._followers.items() if f.heard is not None and f.heard >= oldest)
 
     def take_members(self) -> None:
-        """Send to the log's latest members from now on, and to a removed one until its removal is committed."""
+        """Track the log's latest members, and a removed member until its removal is committed."""
         wanted = self._log.membership.names | self._log.settled_membership.names | self._voters.latest.names
         wanted -= {self._node}
         for name in wanted - self._followers.keys():
@@ -190,16 +188,16 @@ class LeaderState:
         self._followers = {name: self._followers[name] for name in sorted(wanted)}
 
     def _caught_up(self, now: Monotonic) -> NodeName | None:
-        """Return a live learner that has all that is committed, if there is one: it may vote (thesis, 4.2.1)."""
+        """Return a live learner that has all committed entries and whose promotion is valid, if any (thesis, 4.2.1)."""
         live = self._live(now)
         members = self._log.membership
         fit = (name for name in members.learners if name in live and self._followers[name].match >= self._log.commit)
         return next((n for n in fit if not self._rejection("members", encode_membership(members.promoted(n)))), None)
 
-    # --- its own log (thesis, 4) --------------------------------------------------------------------------------------
+    # --- proposals and membership changes (thesis, 4) -----------------------------------------------------------------
 
     def propose(self, data: bytes, now: Monotonic) -> tuple[Index, Term] | None:
-        """Append an entry from outside; say where it stands. Raises OperatorError if it is invalid."""
+        """Append a data entry and return its index and term, or None. Raises OperatorError if it is invalid."""
         place = None
         if self._may_append(now):
             if reason := self._rejection("data", data):
@@ -217,11 +215,11 @@ class LeaderState:
         return objection.reason if objection is not None and objection.is_invalid else ""
 
     def _may_append(self, now: Monotonic) -> bool:
-        """Say whether an entry from outside may be appended now."""
+        """Return whether proposals are accepted: no transfer is in progress, and a quorum is active."""
         return self.handover is None and now < self.quorum_lost_at
 
     def append(self, kind: EntryKind, data: bytes) -> None:
-        """Append an entry of this term, and send it to all whose logs are known to fit."""
+        """Append an entry of this term, and send it to all followers that are not being probed."""
         self._log.append([Entry(self._log.last_index + 1, self._term, kind, data)])
         if kind == "members":
             self.take_members()
@@ -230,23 +228,21 @@ class LeaderState:
             self._fill(name, follower)
 
     def change(self, membership: Membership, now: Monotonic) -> None:
-        """Append another membership, one at a time. Only after this term's first entry is committed.
+        """Append a membership change, one at a time. Call it only after this term's first entry is committed.
 
-        That condition mends a hole in the thesis (Ongaro, raft-dev, 10 July 2015): without it two changes of different
-        leaders could be under way with majorities that share no node. Raises OperatorError if it can't be now.
+        That condition fixes a bug in the thesis (Ongaro, raft-dev, 10 July 2015): without it, changes by two leaders
+        could be pending with disjoint majorities. Raises OperatorError if the change is rejected.
         """
         if not self._may_append(now):
-            raise OperatorError(
-                "this node is handing over, or does not hear enough others; ask again, or the next leader"
-            )
+            raise OperatorError("this node is transferring leadership, or has no quorum; retry, or ask the next leader")
         if self._log.membership_index > self._log.commit:
-            raise OperatorError("another change of the members is under way; ask again when it is done")
+            raise OperatorError("another membership change is in progress; retry when it is done")
         down = membership.voters.keys() - self._live(now) - {self._node}
         if len(membership.voters) - len(down) < membership.quorum:
             raise OperatorError(
-                f"the cluster would stop, because {membership.quorum} of its {len(membership.voters)} voting members "
-                f"must be up then. This leader does not hear {', '.join(sorted(down))}. If it only just began to lead, "
-                "ask again; else start or remove these first"
+                f"the cluster would lose its quorum: {membership.quorum} of its {len(membership.voters)} voters "
+                f"would have to be up. The leader can't reach {', '.join(sorted(down))}. If it was only just elected, "
+                "retry; otherwise start or remove these nodes first"
             )
         if reason := self._rejection("members", encode_membership(membership)):
             raise OperatorError(reason)
@@ -254,7 +250,7 @@ class LeaderState:
         self._sign_own()
 
     def _promote(self, now: Monotonic) -> bool:
-        """Let a learner vote that has caught up, one at a time; say whether there is one."""
+        """Promote one learner that has caught up, unless a change is pending. Return whether one was promoted."""
         log = self._log
         learner = self._caught_up(now) if log.membership.learners else None
         if learner is None or log.term_at(log.commit) != self._term or log.membership_index > log.commit:
@@ -265,9 +261,9 @@ class LeaderState:
     # --- commitment (paper, 5.4.2) ------------------------------------------------------------------------------------
 
     def on_signature(self, name: NodeName, claim: Vote, signature: Signature) -> None:
-        """Take in what a member signs about this log. What a quorum holds is proven; what it is sure of is committed.
+        """Handle a prepare or commit vote. A quorum of them prepares or commits the log up to its point.
 
-        Raises RemoteError if the signature is not the member's.
+        Raises RemoteError if the signature is invalid.
         """
         proof = self._collector.take(name, claim, signature)
         if proof is None or not self._is_on_next_voters(claim):
@@ -283,9 +279,9 @@ class LeaderState:
             self._sign_own()
 
     def _is_on_next_voters(self, claim: Vote) -> bool:
-        """Say whether, if the voters change, a quorum of the next ones holds the log too, by their own word.
+        """Return whether, if the voters change, a quorum of the new voters reports the log as replicated.
 
-        The present ones alone commit their change. But nothing may be left to those who go.
+        The old voters alone commit the change, but the log must not depend on a voter that is leaving.
         """
         latest = self._log.membership_at(claim.mark.index)
         if claim.members == latest.key:
@@ -294,7 +290,7 @@ class LeaderState:
         return sum(held) >= latest.quorum
 
     def _sign_own(self) -> None:
-        """Sign for this leader's own log, as the others do."""
+        """Cast the leader's own prepare vote, under the same membership rules as a follower."""
         key, mark = self._voters.latest.key, self._collector.mark
         if self._evidence.may_sign(key, mark):
             self._sign(Vote("held", key, mark))
@@ -303,7 +299,7 @@ class LeaderState:
         self.on_signature(self._node, claim, self._keys.sign(content_of(claim)))
 
     def _show(self, proof: QuorumCertificate) -> None:
-        """Tell everybody what a quorum has signed; again with each heartbeat, until they have it."""
+        """Send a QC to all followers. Heartbeats retransmit it until they have it."""
         self._collector.keep(proof)
         for name in self._followers:
             self._send(name, proof)
@@ -314,7 +310,7 @@ class LeaderState:
     # --- replication (paper, 5.3) -------------------------------------------------------------------------------------
 
     def heartbeat(self, now: Monotonic) -> None:
-        """Send to every follower, and again what seems lost."""
+        """Send a heartbeat to every follower, and retransmit whatever appears to be lost."""
         self.heartbeat_due = Monotonic(now + self._settings.heartbeat_interval_s)
         for name, follower in self._followers.items():
             behind = follower.next > follower.match + 1
@@ -337,37 +333,37 @@ class LeaderState:
             self._hand_over(now, None, resign=False)
 
     def _introduce(self, name: NodeName, follower: FollowerProgress) -> None:
-        """Show the votes; but first the changes of the voters that this follower may not know."""
+        """Send the election QC, preceded by the voter changes that the follower may lack."""
         for change in self._voters.changes_after(follower.proven):
             self._send(name, change)
         self._send(name, self._votes)
         follower.was_shown = True
 
     def keep_alive(self) -> list[tuple[NodeName, RaftMessage]]:
-        """Return heartbeats about nothing but what each follower has acknowledged."""
+        """Return heartbeats that refer only to entries that each follower has acknowledged."""
         return [
             (name, self._entries_after(max(follower.match, self._log.start), ()))
             for name, follower in self._followers.items()
         ]
 
     def on_reply(self, name: NodeName, reply: AppendEntriesReply, now: Monotonic) -> None:
-        """Take in a follower's answer, if it is one to this leader. Raises RemoteError if it can't be true."""
+        """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
         if reply.term not in {0, self._term}:
             return
         if max(reply.index, reply.hint[1]) > self._log.last_index:
-            raise RemoteError("an answer about what was never sent")
+            raise RemoteError("a reply about entries that were never sent")
         if (follower := self._followers.get(name)) is not None:
             self._take_reply(name, follower, reply, now)
         if (mark := self._log.mark_at(reply.proven)) is not None:
             self._evidence.memory.note(name, mark.end)
         if self._promote(now) or self._log.membership.key != self._voters.latest.key:
-            self._sign_own()  # a change of the voters waits until the next ones hold it
+            self._sign_own()  # a voter change waits until the new voters have replicated it
 
     def _take_reply(
         self, name: NodeName, follower: FollowerProgress, reply: AppendEntriesReply, now: Monotonic
     ) -> None:
         follower.proven = reply.proven
-        if reply.term == 0:  # it has yet to see who voted
+        if reply.term == 0:  # it has not accepted the election QC yet
             follower.doubts += follower.was_shown
             if not follower.was_shown:
                 self._introduce(name, follower)
@@ -378,17 +374,17 @@ class LeaderState:
             if reply.index > follower.match:
                 follower.window = min(follower.window + 1, WINDOW)
             follower.match = max(follower.match, reply.index)
-            # Less than the probe asks about: the answer to a keep-alive, or to something late; the probe stands.
+            # An index below the probe's is a reply to a keep-alive, or a stale one; the probe is still outstanding.
             if not follower.probing or reply.index >= follower.next - 1:
                 follower.next = max(follower.next, follower.match + 1)
-                # Who needs a snapshot is offered it with each heartbeat, and no faster.
+                # A follower that needs a snapshot gets one offer per heartbeat, and no more.
                 follower.probing = follower.next <= self._log.start
                 self._fill(name, follower)
         elif not follower.probing or reply.index == follower.next - 1:
-            # Skip all of the follower's entries that can't be equal (end of 5.3): ours whose term is past its hint's.
+            # Fast back-off (paper, end of 5.3): skip our entries whose term is later than the hint's.
             equal = self._log.last_up_to(reply.hint)
             follower.next = min(reply.index - 1, equal) + 1 if reply.index else 1
-            follower.match = min(follower.match, follower.next - 1)  # its log may have gone back
+            follower.match = min(follower.match, follower.next - 1)  # it may have lost entries
             if not follower.probing:
                 follower.probing, follower.window = True, max(follower.window // 2, 1)
             self._append(name, follower)
@@ -414,27 +410,27 @@ class LeaderState:
 
     def _entries_after(self, previous: Index, entries: tuple[Entry, ...]) -> AppendEntries:
         mark = self._log.mark_at(previous)
-        assert mark is not None  # noqa: S101 - the caller looked
+        assert mark is not None  # noqa: S101 - the caller checked the index
         return AppendEntries(self._term, mark, self._voters.latest.key, entries, self._collector.wanted)
 
-    # --- handing over (thesis, 3.10) ----------------------------------------------------------------------------------
+    # --- leadership transfer (thesis, 3.10) ---------------------------------------------------------------------------
 
     @property
     def resigning(self) -> bool:
-        """Whether this leader steps down in any case."""
+        """Whether this leader steps down even if the transfer fails."""
         return self.handover is not None and self.handover.resign
 
     @property
     def heir(self) -> NodeName | None:
-        """To whom this leader hands over."""
+        """The target of the transfer in progress, if any."""
         return None if self.handover is None else self.handover.target
 
     def transfer(self, now: Monotonic, target: NodeName | None) -> bool:
-        """Begin a transfer; without a target to the fit follower that has led least. Say whether one began."""
+        """Start a transfer, by default to the node from ``_choose_transferee``. Return whether it started."""
         return self.handover is None and self._hand_over(now, target, resign=False)
 
     def resign(self, now: Monotonic) -> bool:
-        """Begin to resign, unless that has begun; say whether it has."""
+        """Start to resign, unless already resigning. Return whether a resignation is in progress."""
         return self.resigning or self._hand_over(now, None, resign=True)
 
     def _hand_over(self, now: Monotonic, target: NodeName | None, *, resign: bool) -> bool:
@@ -450,23 +446,23 @@ class LeaderState:
         return True
 
     def _pursue(self, handover: LeadershipTransfer, now: Monotonic) -> None:
-        """Ask the target to stand, once its log is complete; again with each heartbeat, as messages get lost."""
+        """Send ``TimeoutNow`` once the target's log is complete. Each heartbeat repeats it, as messages get lost."""
         if handover.target is None:
             handover.target = self._heir(now)
         if handover.target is None or self._followers[handover.target].match < self._log.last_index:
             return
         target = self._followers[handover.target]
         if handover.others_know and target.proven < self._log.commit:
-            return  # the others would not vote for it
+            return  # the others would reject its vote request
         for name in self._followers:
             if handover.others_know or name != handover.target:
                 self._send(name, TimeoutNow(self._term, handover.target))
         if not handover.others_know:
             handover.others_know = True
-            self._append(handover.target, target)  # its answer comes back here
+            self._append(handover.target, target)  # its reply triggers the next step
 
     def _heir(self, now: Monotonic) -> NodeName | None:
-        """Return the live voter with all committed entries that has led least; the first by name of equals."""
+        """Return the live voter with all committed entries that has led least often. Ties are broken by name."""
         live = self._live(now) & self._log.membership.voters.keys()
         fit = [name for name in live if self._followers[name].match >= self._log.commit]
         return min(fit, key=lambda name: (self._log.turns.of(name), name), default=None)

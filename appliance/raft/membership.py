@@ -1,7 +1,8 @@
-"""Who belongs to the cluster, and how that changes: one node at a time (thesis, 4.1), each first as a learner (4.2.1).
+"""Cluster membership. It changes one node at a time (thesis, 4.1), and new nodes join as learners (thesis, 4.2.1).
 
-A change counts once it is committed, and the voters before it commit it. Nobody signs for an entry past a second change
-before the first one is known to be committed. So all quorums that can be told different things share an honest node.
+A change takes effect once the previous voters have committed it. No node signs a second change, or anything after it,
+until it knows that the first is committed. So any two quorums that could certify conflicting entries share a correct
+node.
 """
 
 import hashlib
@@ -18,21 +19,21 @@ from appliance.common.quorum import liars_borne, quorum
 from appliance.raft.messages import ENTRY_LIMIT, Entry, Hash, Record
 
 Place = Annotated[str, Meta(max_length=300)]
-"""Where a node is reached, in words that only the shells read."""
+"""A node's network address. It is opaque to this package."""
 
 
 _ZLIB = b"\x78"
-"""Version 0.1 compressed a long membership. Its bytes begin with this (RFC 1950); msgpack's never do."""
+"""The first byte of a zlib stream (RFC 1950), and of no msgpack membership. Release 0.1 compressed large ones."""
 _UNPACKED_LIMIT = 64 * 1024
 
 
 class Membership(Record, frozen=True):
-    """The nodes of the cluster.
+    """The members of the cluster, with their addresses.
 
     Attributes:
-        voters: elect, and sign for entries.
-        learners: are sent everything, and count for nothing until they have caught up.
-        guarded: the cluster bears members that lie, and needs larger quorums for that. Version 0.1 did not.
+        voters: vote in elections, and sign entries.
+        learners: receive the log, but count towards no quorum until they have caught up and are promoted.
+        guarded: BFT mode. The cluster tolerates Byzantine nodes, which needs larger quorums. Release 0.1 lacked it.
     """
 
     voters: dict[NodeName, Place]
@@ -41,65 +42,65 @@ class Membership(Record, frozen=True):
 
     @property
     def liars(self) -> int:
-        """How many voters may do whatever their keys allow."""
+        """The number of Byzantine voters tolerated, f."""
         return liars_borne(len(self.voters)) if self.guarded else 0
 
     @property
     def quorum(self) -> int:
-        """How many voters must agree."""
+        """The number of voters in a quorum."""
         return quorum(len(self.voters), self.liars)
 
     def quorum_for(self, latest: "Membership") -> int:
-        """Return how many of these must agree on an entry; ``latest``: the members by the log up to there.
+        """Return the quorum of these voters for an entry at which the log's membership is ``latest``.
 
-        The entry that makes a cluster guarded, and all after it, need a quorum against liars, whoever counts it.
+        The entry that enables BFT mode and all later ones need a BFT quorum, whichever voters certify them.
         """
         return quorum(len(self.voters), liars_borne(len(self.voters)) if latest.guarded else 0)
 
     @property
     def key(self) -> Hash:
-        """Names who votes, and how many must agree; wherever each of them is reached."""
+        """A hash of the voters' names and the BFT flag. It identifies the voter set regardless of addresses."""
         return hashlib.sha256(_encoder.encode((sorted(self.voters), self.guarded))).digest()
 
     @property
     def names(self) -> frozenset[NodeName]:
-        """All nodes."""
+        """All voters and learners."""
         return frozenset(self.voters) | frozenset(self.learners)
 
     def place(self, node: NodeName) -> Place:
-        """Return where a node is reached. Raises KeyError if it is not a member."""
+        """Return a node's address. Raises KeyError if it is not a member."""
         return self.voters[node] if node in self.voters else self.learners[node]
 
     def with_learner(self, node: NodeName, place: Place) -> "Membership":
-        """Return the membership with one more node. Raises OperatorError if that can't be."""
+        """Return a copy with one more learner. Raises OperatorError if it is a member already, or does not fit."""
         if node in self.names:
-            raise OperatorError(f"{node} is a member of the cluster already")
+            raise OperatorError(f"{node} is already a member of the cluster")
         return check_size(Membership(self.voters, {**self.learners, node: place}, self.guarded))
 
     def promoted(self, learner: NodeName) -> "Membership":
-        """Return the membership in which this learner votes."""
+        """Return a copy in which this learner is a voter."""
         learners = {node: place for node, place in self.learners.items() if node != learner}
         return Membership({**self.voters, learner: self.learners[learner]}, learners, self.guarded)
 
     def without(self, node: NodeName) -> "Membership":
-        """Return the membership without a node. Raises OperatorError if that can't be."""
+        """Return a copy without a node. Raises OperatorError if it is not a member, or is the last voter."""
         if node not in self.names:
             raise OperatorError(f"{node} is not a member of the cluster")
         if set(self.voters) == {node}:
-            raise OperatorError(f"{node} is the last node that votes; a cluster can't be without one")
+            raise OperatorError(f"{node} is the last voter; a cluster needs at least one")
         voters, learners = (
             {name: place for name, place in nodes.items() if name != node} for nodes in (self.voters, self.learners)
         )
         return Membership(voters, learners, self.guarded)
 
     def against_liars(self) -> "Membership":
-        """Return the guarded membership. Raises OperatorError if this is one."""
+        """Return a copy in BFT mode. Raises OperatorError if that is already enabled."""
         if self.guarded:
-            raise OperatorError("the cluster bears members that lie already, as many as its size allows")
+            raise OperatorError("Byzantine fault tolerance is already enabled, as far as the cluster's size allows")
         return Membership(self.voters, self.learners, True)
 
     def may_become(self, other: "Membership") -> bool:
-        """Say whether the voters of another membership are one change away at most (thesis, 4.1), and no weaker."""
+        """Return whether another voter set is at most one change away (thesis, 4.1), and does not disable BFT mode."""
         changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded)
         return changes <= 1 and other.guarded >= self.guarded
 
@@ -109,14 +110,14 @@ _decoder = msgspec.msgpack.Decoder(Membership)
 
 
 def of(names: Iterable[NodeName], *, guarded: bool = True) -> Membership:
-    """Return a membership of voters whose places are their names."""
+    """Return a membership of voters whose addresses are their names."""
     return Membership({name: name for name in sorted(names)}, {}, guarded)
 
 
 def alternatives(first: Membership, node: NodeName, place: Place) -> list[Membership]:
-    """Return who may vote in a running cluster, if a new node was told of these: with the new node, or without it.
+    """Return the voter sets that a running cluster may have, given a joining node's configuration.
 
-    The first proof that the node sees says which of these vote, and whether the cluster is guarded.
+    They are with and without the joining node, and with and without BFT mode. The node's first QC decides.
     """
     others = {name: each for name, each in first.voters.items() if name != node}
     known = [{**others, node: place}, others]
@@ -124,32 +125,32 @@ def alternatives(first: Membership, node: NodeName, place: Place) -> list[Member
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Return the bytes of an entry of kind ``members``."""
+    """Return the data of an entry of kind ``members``."""
     return _encoder.encode(membership)
 
 
 def check_size(membership: Membership) -> Membership:
-    """Return a membership that an entry can carry and every node can read. Raises OperatorError on any other."""
+    """Return the membership if it fits in an entry and every node can decode it. Raises OperatorError otherwise."""
     size = len(encode_membership(membership))
     if size > ENTRY_LIMIT:
         raise OperatorError(
-            f"the names and addresses of {len(membership.names)} members would take {size} bytes, and {ENTRY_LIMIT} "
-            "are allowed: the cluster is full"
+            f"the names and addresses of {len(membership.names)} members need {size} bytes, and the limit is "
+            f"{ENTRY_LIMIT}: the cluster is full"
         )
     try:
         return membership_of(Entry(1, 1, "members", encode_membership(membership)))
     except RemoteError:
         raise OperatorError(
-            "a member's name is a DNS name in small letters with at most 63 characters, and its address has at most 300"
+            "a member's name must be a lowercase DNS name of at most 63 characters, and its address at most 300"
         ) from None
 
 
 def membership_of(entry: Entry) -> Membership:
-    """Read an entry of kind ``members``. Raises RemoteError if it holds none: no correct leader made it."""
+    """Decode an entry of kind ``members``. Raises RemoteError if it is malformed."""
     try:
         membership = _decoder.decode(_unpacked(entry.data))
     except (zlib.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("an entry of kind members that holds none") from None
+        raise RemoteError("a malformed membership entry") from None
     return check_membership(membership)
 
 
@@ -159,12 +160,12 @@ def _unpacked(data: bytes) -> bytes:
     opener = zlib.decompressobj()
     content = opener.decompress(data, _UNPACKED_LIMIT)
     if not opener.eof or opener.unused_data:
-        raise zlib.error("it does not end where the entry does, or is longer than any can be")
+        raise zlib.error("the stream is truncated, has trailing data, or exceeds the size limit")
     return content
 
 
 def check_membership(membership: Membership) -> Membership:
-    """Return a membership that can be. Raises RemoteError on any other."""
+    """Return the membership if it has a voter and no node is both voter and learner. Raises RemoteError otherwise."""
     if not membership.voters or membership.voters.keys() & membership.learners.keys():
-        raise RemoteError("a membership without a voter, or with a node in both parts")
+        raise RemoteError("a membership without a voter, or with a node that is both voter and learner")
     return membership

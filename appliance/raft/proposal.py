@@ -1,4 +1,4 @@
-"""What consensus shows to the validator before this node signs or proposes entries."""
+"""The interface to the validator, which checks entries before this node signs or proposes them."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,12 +11,12 @@ from appliance.raft.messages import Entry, Index
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """Entries that a leader wants signed, and their position in the log.
+    """Entries to validate, with their context in the log.
 
     Attributes:
         membership: the latest one before ``entries``, committed or not.
         is_bootstrap: ``membership`` is from this node's configuration, because the log has none yet.
-        unapplied: the entries between the application's state and ``entries``. They need no validation.
+        unapplied: the entries between the state machine's applied index and ``entries``. They need no validation.
     """
 
     term: Term
@@ -35,7 +35,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Objection:
-    """Why this node does not sign an entry.
+    """The validator's reason for not signing an entry.
 
     Attributes:
         is_invalid: no correct leader proposes the entry. Otherwise this node can't verify it yet.

@@ -1,4 +1,4 @@
-"""Whose signatures count."""
+"""Collection and verification of quorum certificates (QCs), and the voter sets that they are verified against."""
 
 from collections.abc import Collection, Iterable
 from typing import Protocol
@@ -13,34 +13,28 @@ from appliance.raft.log import Log
 from appliance.raft.membership import Membership, membership_of
 from appliance.raft.messages import CertifiedConfigChange, Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
 
-# What members sign, and what the signatures of a quorum prove. Nobody's word alone moves a node.
-#
-# A quorum of the claims ``vote`` makes a leader. A quorum of ``held`` makes a mark *proven*: whoever leads next must have
-# it. A quorum of ``sure`` commits it (the two phases of PBFT, on Raft's log).
-
-
 _encoder = msgspec.msgpack.Encoder()
 
 
 class SigningKeys(Protocol):
-    """This node's key, and everybody's certificate."""
+    """This node's signing key, and the public keys of all nodes."""
 
     def sign(self, content: bytes) -> Signature:
         """Sign as this node."""
 
     def has_signed(self, node: NodeName, content: bytes, signature: Signature) -> bool:
-        """Say whether a signature is that node's."""
+        """Return whether a signature over the content is valid for that node."""
 
 
 def content_of(claim: Vote) -> bytes:
-    """Return what is signed. The shell puts its label and the cluster's name before it."""
+    """Return the bytes to sign for a vote. The signer prepends its domain label and the cluster's name."""
     return _encoder.encode(claim)
 
 
 def checked(
     proof: QuorumCertificate, voters: Collection[NodeName], needed: int, keys: SigningKeys
 ) -> QuorumCertificate | None:
-    """Return a proof with its valid signatures, or None if too few of these voters have signed."""
+    """Return a QC with only its valid signatures, or None if fewer than ``quorum`` of these voters have signed."""
     found = {name: signature for name, signature in proof.signatures.items() if name in voters}
     if len(found) < needed:
         return None
@@ -50,11 +44,11 @@ def checked(
 
 
 class Voters:
-    """The committed voters, as far as this node knows; its log may still end before the change that made them.
+    """The committed voter sets that this node knows. Its log may still end before the latest change.
 
     Args:
-        others: whom the first voters may be instead, if this node knows them only from its configuration. The first
-            proof that it sees says which.
+        alternatives: other possible initial voter sets, if this node knows the voters only from its configuration. The
+            first valid QC decides.
     """
 
     def __init__(self, roll: VoterHistory, keys: SigningKeys, others: Iterable[Membership] = ()) -> None:
@@ -65,40 +59,40 @@ class Voters:
 
     @property
     def latest(self) -> Membership:
-        """The last committed voters: those who vote now."""
+        """The latest committed voter set, which is the current one."""
         return self._members[-1]
 
     @property
     def latest_index(self) -> Index:
-        """Where they stand in the log; 0 if they are the first."""
+        """The log index of the latest voter change; 0 if there is none."""
         return self.roll.changes[-1].entry.index if self.roll.changes else 0
 
     def changes_after(self, index: Index) -> list[CertifiedConfigChange]:
-        """Return what takes a node from the voters that it knows to the latest."""
+        """Return the voter changes after an index."""
         return [change for change in self.roll.changes if change.entry.index > index]
 
     def changes_since(self, key: Hash) -> list[CertifiedConfigChange]:
-        """Return the same for a node that knows the voters of this key; nothing if there never were such."""
+        """Return the voter changes after the voter set with this key; none if the key is unknown."""
         keys = [self.roll.first.key, *(membership_of(change.entry).key for change in self.roll.changes)]
         return list(self.roll.changes[len(keys) - 1 - keys[::-1].index(key) :]) if key in keys else []
 
     def find(self, key: Hash) -> Membership | None:
-        """Return the voters that a claim names, if their signatures count; else None.
+        """Return the voter set with this key if its signatures count; otherwise None.
 
-        The last two committed memberships count: a node may sign before it knows that the newer one is committed.
+        The last two committed sets count, because a node may sign before it knows that the newer one is committed.
         """
-        # A node of version 0.1 may have been away while members changed, and nothing proves those changes.
+        # A node of release 0.1 may have been down during membership changes, and those have no QCs.
         is_old = not self.latest.guarded and not self.roll.changes
         return next((each for each in reversed(self._members) if each.key == key), self.latest if is_old else None)
 
     def excludes(self, key: Hash) -> bool:
-        """Say whether this new node was told of other voters, and can't judge what those of this key sign."""
+        """Return whether this new node was configured with other voters, and so can't verify QCs under this key."""
         return bool(self._others) and all(each.key != key for each in (self.latest, *self._others))
 
     def check(self, proof: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
-        """Return what is valid of a proof; None if this node can't tell that a quorum has signed.
+        """Return a QC with only its valid signatures, or None if this node can't verify that a quorum has signed.
 
-        ``latest``: see ``Membership.quorum_for``.
+        For ``latest``, see ``Membership.quorum_for``.
         """
         voters = self.find(proof.claim.members)
         if voters is not None:
@@ -112,43 +106,40 @@ class Voters:
         return None
 
     def begin_with(self, first: Membership) -> None:
-        """Take others for the first voters."""
+        """Restart the history from another initial voter set."""
         self.roll, self._members, self._others = VoterHistory(first), [first], ()
 
     def add(self, change: CertifiedConfigChange) -> None:
-        """Take in a change that this node knows to be committed."""
+        """Append a change that is known to be committed."""
         self.roll, self._others = VoterHistory(self.roll.first, (*self.roll.changes, change)), ()
         self._members = [self.latest, membership_of(change.entry)]
 
     def learn(self, change: CertifiedConfigChange) -> None:
-        """Take in a change that somebody shows. Raises RemoteError if no correct quorum can have committed it."""
+        """Verify and append a change from a peer. Raises RemoteError if no correct quorum could have committed it."""
         if change.entry.kind != "members":
-            raise RemoteError("a change of the members whose entry is of another kind")
+            raise RemoteError("a membership change whose entry is of another kind")
         new = membership_of(change.entry)
         if change.entry.index <= self.latest_index or self.check(change.proof, new) is None:
             return
         claim, at = change.proof.claim, following(change.before, change.entry)
         is_whole = claim.mark.index == at.index + len(change.then) and claim.mark.chain == along(at.chain, change.then)
         if claim.kind != "sure" or not is_whole:
-            raise RemoteError("a change of the members that is not what was signed")
+            raise RemoteError("a membership change that does not match its certificate")
         if self.latest.may_become(new):
             self.add(change)
         elif claim.members == self.latest.key:
-            raise RemoteError("a change of the members that is more than one step away")
+            raise RemoteError("a membership change of more than one step")
         elif all(each.key != claim.members for each in self._members):
-            self.add(change)  # this node missed changes of version 0.1, which have no certificates (see ``find``)
-
-
-# What members sign about a leader's log, until it proves something.
+            self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
 
 
 class VoteCollector:
-    """The signatures of one term, and the place in the log for which all are to sign.
+    """Collects the prepare and commit votes of one term into QCs, on the leader.
 
     Attributes:
-        wanted: that place. Under load each follower's messages end elsewhere, so without it their signatures would
-            seldom add up.
-        proofs: the latest of each kind of claim.
+        target_index: the index that all voters are asked to sign. Under load each follower's batches end at different
+            indexes, so without a common target their votes would seldom form a QC.
+        qcs: the latest QC of each kind.
     """
 
     def __init__(self, *, node: NodeName, term: Term, log: Log, voters: Voters, keys: SigningKeys) -> None:
@@ -163,13 +154,13 @@ class VoteCollector:
 
     @property
     def mark(self) -> LogPoint:
-        """The mark of the place for which signatures are collected."""
+        """The log point at ``target_index``."""
         mark = self._log.mark_at(self.wanted)
-        assert mark is not None  # noqa: S101 - it is not committed yet, or was just now
+        assert mark is not None  # noqa: S101 - it is uncommitted or only just committed, so not compacted
         return mark
 
     def want_more(self) -> bool:
-        """Have all sign for the end of the log, once they have for the last place; say whether that is another one."""
+        """Move the target to the end of the log once the current one is prepared. Return whether it moved."""
         held = self.proofs.get("held")
         waits = self.wanted > (0 if held is None else held.claim.mark.index)
         if waits or self.wanted == self._log.last_index:
@@ -178,9 +169,9 @@ class VoteCollector:
         return True
 
     def take(self, name: NodeName, claim: Vote, signature: Signature) -> QuorumCertificate | None:
-        """Take in what a member signs; return the proof if that is news, and enough have signed.
+        """Add a vote. Return a QC if its point is later than the last QC's and a quorum has signed it.
 
-        Only entries of this term are counted (figure 8). Raises RemoteError if the signature is not the member's.
+        Only entries of this term count (paper, figure 8). Raises RemoteError if the signature is invalid.
         """
         log, mark, known = self._log, claim.mark, self.proofs.get(claim.kind)
         upto = log.commit if known is None else known.claim.mark.index
@@ -201,7 +192,7 @@ class VoteCollector:
         )
 
     def keep(self, proof: QuorumCertificate) -> None:
-        """Keep a proof, and drop the signatures that it makes needless."""
+        """Record a QC, and discard the votes that it supersedes."""
         kind, upto = proof.claim.kind, proof.claim.mark.index
         self.proofs[kind] = proof
         self._signatures = {

@@ -1,7 +1,7 @@
-"""A new cluster from what one node of the old one knows, if too many of the others are lost for good.
+"""Disaster recovery: forces a new cluster from one node's state after a permanent loss of quorum.
 
-To the log of that node comes one more entry, which says that this node is the only member, and which nobody has signed.
-A snapshot then takes the place of all entries. So no signature of the old cluster leads anywhere in the new one.
+An unsigned entry that makes this node the only member is appended to its log. A snapshot then replaces all entries, so
+no signature of the old cluster applies in the new one. Compare etcd's ``--force-new-cluster``.
 """
 
 from appliance.common.ids import Term
@@ -12,42 +12,43 @@ from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, PersistedLog
 
 TERMS = 1_000_000
-"""A new beginning has the next multiple of this as its term.
+"""A recovered cluster starts at the next term that is a multiple of this.
 
-The old cluster never gets there, even if nodes that seemed lost go on, because terms rise one by one. So nobody in the
-new one follows an old leader, whoever the members are. And the terms of a lineage tell where each beginning was.
+The old cluster never reaches that term, even if nodes presumed lost keep running, because terms increase one at a time.
+So no node of the new cluster follows an old leader, whatever its members. A model's term also shows how many recoveries
+preceded it.
 """
 
 
 def known_log(state: HardState, kept: PersistedLog) -> Log:
-    """Return a node's log up to the last entry that may have been committed, with all of it committed.
+    """Return a node's log up to the last entry that may have been committed, with all entries marked as committed.
 
-    That is what is committed here, and what a quorum held (``Evidence``): it may be committed on nodes that are lost.
-    Raises ValueError if what was kept contradicts itself.
+    That includes prepared entries (``CertifiedState``), because the lost nodes may have committed them.
+    Raises ValueError if the persisted state is inconsistent.
     """
     log = Log(kept, state.commit, Membership({}))
-    if state.proof is None:  # nothing was ever signed, as in version 0.1: any entry may be committed
+    if state.proof is None:  # nothing is prepared, as under release 0.1: any entry may be committed
         log.advance(log.last_index)
         return log
     mark = state.proof.claim.mark
     log.bring_back(mark, state.entries)
     if not log.leads_to(mark):
-        raise ValueError(f"the log does not lead to entry {mark.index} of term {mark.term}, which a quorum has signed")
+        raise ValueError(f"the log does not contain entry {mark.index} of term {mark.term}, which a quorum has signed")
     log.advance(mark.index)
     log.truncate(log.commit + 1)
     return log
 
 
 def begin_anew(log: Log, latest: Term, members: Membership) -> None:
-    """Add the entry with which the new cluster begins; ``latest``: the term that this node has reached."""
+    """Append and commit the new cluster's membership, in the first recovery term after ``current_term``."""
     term = (latest // TERMS + 1) * TERMS
     log.append([Entry(log.last_index + 1, term, "members", encode_membership(members))])
     log.advance(log.last_index)
 
 
 def as_beginning(log: Log, state: bytes) -> tuple[HardState, Compaction]:
-    """Return what the new cluster's first node begins with; ``state``: what all entries amount to."""
+    """Compact the log, and return what the new cluster's first node persists. ``state`` has all entries applied."""
     log.compact(log.commit, state, keep=0)
     compaction, _, _ = log.drain()
-    assert compaction is not None  # noqa: S101 - it was compacted just now
+    assert compaction is not None  # noqa: S101 - the log was just compacted
     return HardState(term=log.last_term, commit=log.commit, roll=VoterHistory(log.membership)), compaction

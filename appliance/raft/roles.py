@@ -1,4 +1,4 @@
-"""A node's role, and how it changes (paper, 5.2 and figure 4)."""
+"""Transitions between follower, candidate and leader (paper, 5.2 and figure 4)."""
 
 import random
 
@@ -17,11 +17,11 @@ from appliance.raft.timers import ElectionTimeout, Lease
 
 
 class Roles:
-    """Makes a node a follower, a candidate or a leader, and has it vote for others.
+    """Manages a node's role: campaigns, answers vote requests, follows leaders and steps down.
 
     Attributes:
-        leadership: None unless this node leads.
-        candidacy: None unless it stands for election.
+        leader_state: None unless this node is the leader.
+        campaign: None unless this node is a candidate.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Roles:
 
     @property
     def term(self) -> Term:
-        """The leader's term, though this node may have stood in a later one; without a leader, its own latest."""
+        """The leader's term, even if this node has entered a later one. Without a leader, this node's own term."""
         return self.ballot.term if self.lease.leader is None else self.lease.term
 
     @property
@@ -78,19 +78,19 @@ class Roles:
 
     @property
     def next_deadline(self) -> Monotonic:
-        """When ``tick`` must be called."""
+        """The time at which ``tick`` must be called next."""
         if self.leadership is None:
             due = self._timeout.due if self.candidacy is None else min(self._timeout.due, self.candidacy.ask_again)
             return due if self.has_vote else Monotonic(float("inf"))
         return self.leadership.next_deadline
 
     def tick(self, now: Monotonic) -> None:
-        """Do what is due."""
+        """Run the expired timers."""
         if self.leadership is not None:
             is_alone = len(self._voters.latest.voters) == 1
             if not self.leadership.tick(now):
                 self._step_down(now)
-            elif self.leadership.is_outdated and is_alone:  # there is nobody to hand over to
+            elif self.leadership.is_outdated and is_alone:  # there is no transferee, so get a new election QC
                 self._step_down(now)
                 self._stand(now, trial=True)
         elif now >= self._timeout.due and self.has_vote:
@@ -100,29 +100,28 @@ class Roles:
             self._judge(self.candidacy, now)
 
     def on_parted(self, peer: NodeName, now: Monotonic) -> None:
-        """Stand for election soon if the leader's connections have ended."""
+        """Campaign early if the connections to the leader were lost."""
         if peer == self.lease.leader and self.candidacy is None:
             self.lease.doubt(now)
             self._timeout.hurry(now)
 
     def on_met(self, peer: NodeName, now: Monotonic) -> None:
-        """Stand for election later if the leader is connected again."""
+        """Renew the lease and reset the election timer if the leader has reconnected."""
         if peer == self.lease.leader and self.candidacy is None:
             self.lease.hear(now)
             self.restart_timeout(now)
 
-    # --- giving votes (paper, 5.2 and 5.4.1; thesis, 9.6) -------------------------------------------------------------
+    # --- granting votes (paper, 5.2 and 5.4.1; thesis, 9.6) -----------------------------------------------------------
 
     @property
     def has_vote(self) -> bool:
-        """Whether this node has a vote; one that is being removed has until that is committed (4.2.2)."""
+        """Whether this node may vote. One that is being removed may until the removal is committed (thesis, 4.2.2)."""
         return self.ballot.has_vote
 
     def _hears_leader(self, now: Monotonic) -> bool:
         return self.lease.holds(now) if self.leadership is None else now < self.leadership.quorum_lost_at
 
     def on_request(self, sender: NodeName, request: RequestVote, now: Monotonic) -> None:
-        """Answer a candidate."""
         if request.proof is not None:
             self._evidence.contradictions.look(request.proof)
         heir = None if self.leadership is None else self.leadership.heir
@@ -134,7 +133,7 @@ class Roles:
             self.restart_timeout(now)
         risen = self.ballot.risen
         if is_free and not granted and request.trial and request.term <= self.ballot.term and risen is not None:
-            self._send(sender, risen)  # so that it asks for a later term
+            self._send(sender, risen)  # so that it retries with a later term
         self._answer(sender, request, granted=granted)
 
     def _answer(self, candidate: NodeName, request: RequestVote, *, granted: bool) -> None:
@@ -144,12 +143,12 @@ class Roles:
         self._send(candidate, RequestVoteReply(term, request.trial, granted, signature, proven, members))
         if not granted and request.members != self._voters.latest.key:
             for change in self._voters.changes_since(request.members):
-                self._send(candidate, change)  # its own removal perhaps
+                self._send(candidate, change)  # possibly its own removal
 
-    # --- standing for election ----------------------------------------------------------------------------------------
+    # --- campaigning --------------------------------------------------------------------------------------------------
 
     def _stand(self, now: Monotonic, *, trial: bool) -> None:
-        """Stand for election; a trial first asks whether it could be won, and disturbs nobody (PreVote)."""
+        """Start a pre-vote or an election."""
         if trial:
             self._favourite.choose(self._node, now)
         else:
@@ -171,12 +170,11 @@ class Roles:
             self._send(voter, candidacy.request)
 
     def on_vote(self, sender: NodeName, reply: RequestVoteReply, now: Monotonic) -> None:
-        """Take in a voter's answer."""
         if self.candidacy is None:
             return
         if not reply.granted:
             for change in self._voters.changes_after(reply.members):
-                self._send(sender, change)  # else it can't judge what this node shows
+                self._send(sender, change)  # otherwise it can't verify this node's QCs
             if self.ballot.catch_up(reply.term):
                 self.become_follower(now)
                 return
@@ -189,7 +187,7 @@ class Roles:
             self._favourite.give_up()
             self.become_follower(now)
         elif candidacy.outcome is ElectionOutcome.WON and candidacy.is_trial:
-            # If this node has given way to another candidate since, it does not stand: two would split the votes.
+            # If this node has since granted its pre-vote to another candidate, it yields, to avoid a split vote.
             if self._favourite.allows(self._node, now):
                 self.ballot.enter(candidacy.request.term, candidacy.votes)
                 self._stand(now, trial=False)
@@ -218,7 +216,7 @@ class Roles:
         self.end_if_removed(now)
 
     def become_follower(self, now: Monotonic) -> None:
-        """End what this node leads or stands for; it follows nobody yet."""
+        """Step down or end the campaign, and become a follower without a known leader."""
         if self.leadership is not None:
             self._step_down(now)
         self.candidacy = None
@@ -226,7 +224,7 @@ class Roles:
         self._note()
 
     def end_if_removed(self, now: Monotonic) -> None:
-        """Step down if the members have committed the removal of this leader (thesis, 4.2.2)."""
+        """Step down if this leader's removal is committed (thesis, 4.2.2)."""
         if self.leadership is not None and not self.has_vote:
             self._step_down(now)
 
@@ -240,16 +238,16 @@ class Roles:
         self._note()
 
     def _note(self) -> None:
-        """Tell of a change of role, term or leader."""
+        """Report the role, term and leader if they have changed."""
         self._out.note(RoleChange(self.role, self.term, self.lease.leader))
 
-    # --- following others ---------------------------------------------------------------------------------------------
+    # --- following ----------------------------------------------------------------------------------------------------
 
     def on_trial(self, proof: QuorumCertificate, now: Monotonic) -> None:
-        """Move to the term in which a quorum lets somebody stand; a leader that has its quorum transfers leadership.
+        """Enter the term of a pre-vote QC. A leader that still has its quorum transfers leadership instead.
 
-        Whoever entered that term can sign again only after an election. A leader starts one transfer a term for this,
-        and only on a certificate, so that a Byzantine node can't keep it from proposing.
+        A node that entered that term can sign again only after an election. A leader starts at most one such transfer
+        per term, and only for a valid QC, so that a Byzantine node can't keep it from proposing.
         """
         if not self._hears_leader(now) and self.ballot.rise(proof):
             self.become_follower(now)
@@ -259,14 +257,14 @@ class Roles:
                 self._transferred_in = self.term
 
     def on_votes(self, sender: NodeName, proof: QuorumCertificate, now: Monotonic) -> bool:
-        """Follow the sender if it shows the votes of a quorum, in any term that is not past; say whether it does.
+        """Follow the sender if the QC elects it in a term that is not stale, and return whether this node does.
 
-        A node follows nobody else.
+        This is the only way in which a node starts to follow a leader.
         """
         term = proof.claim.term
         if proof.claim.node != sender or (self.leadership is not None and term <= self.ballot.term):
             return False
-        # An earlier leader could take away what this node signed for a later one.
+        # The leader of an earlier term could overwrite entries that this node signed for a later one.
         if term < self._log.last_term or not self.lease.may_pass_to(term, sender, now):
             return False
         valid, voters = self._voters.check(proof), self._voters.find(proof.claim.members)
@@ -284,7 +282,7 @@ class Roles:
         return True
 
     def on_handover(self, sender: NodeName, news: TimeoutNow, now: Monotonic) -> None:
-        """Take in whom the leader wants to lead next."""
+        """Release the lease and prefer the transferee. Campaign at once if this node is the transferee."""
         if self.leadership is None and self.lease.is_of(news.term, sender):
             self.lease.release(now)
             self._favourite.choose(news.heir, now)

@@ -1,4 +1,4 @@
-"""Snapshots that a node fetches, because its leader's log no longer has the entries that it needs (paper, 7)."""
+"""Fetching of snapshots by a follower that needs entries which its leader has compacted (paper, 7)."""
 
 import random
 
@@ -9,7 +9,7 @@ from appliance.raft.snapshot import Snapshot, digest_of_snapshot
 
 
 class FetchedSnapshots:
-    """The latest snapshot of each voter that gave one. Any of them may lie, so it takes several equal ones."""
+    """The hash of the latest snapshot from each voter. Any voter may be Byzantine, so f + 1 must match."""
 
     def __init__(self, node: NodeName, voters: Voters, random: random.Random) -> None:
         self._node = node
@@ -18,13 +18,13 @@ class FetchedSnapshots:
         self._digests: dict[NodeName, Hash] = {}
 
     def choose(self, leader: NodeName) -> tuple[NodeName, ...]:
-        """Return whom to ask for a snapshot: so many that one of them does not lie; others each time."""
+        """Return the nodes to fetch from: the leader and f random other voters, so that at least one is correct."""
         voters = self._voters.latest
         others = sorted(voters.voters.keys() - {leader, self._node})
         return leader, *self._random.sample(others, min(voters.liars, len(others)))
 
     def confirm(self, sender: NodeName, snapshot: Snapshot) -> bool:
-        """Take in a voter's snapshot; say whether so many voters gave the same that one of them does not lie."""
+        """Record a voter's snapshot, and return whether f + 1 voters have sent the same one."""
         voters = self._voters.latest
         if sender not in voters.voters:
             return False

@@ -1,4 +1,4 @@
-"""Whom a node follows, and how long it protects that leader (thesis, 4.2.3)."""
+"""The election timeout (paper, 5.2), and the leader's lease (leader stickiness; thesis, 4.2.3)."""
 
 import random
 
@@ -8,27 +8,24 @@ from appliance.raft.hash_chain import BEGINNING
 from appliance.raft.log import Log
 from appliance.raft.messages import Vote
 
-# The election timeout (paper, 5.2).
-
-
 ABSTENTION = 4
-"""Election timeouts for which a node that resigned does not stand: the others need about two to elect."""
+"""Election timeouts for which a node does not campaign after resigning. The others need about two to elect a leader."""
 
 COURTESY = 0.5
-"""Election timeouts that the node which led last waits longer than the others, so that turns are shared."""
+"""Extra election timeouts that the previous leader waits, so that leadership rotates."""
 
 NOTICE = 0.1
-"""Election timeouts between a leader's death and the first candidate: time to hear that it was only the network."""
+"""Election timeouts between losing the leader's connection and the first campaign, in case the leader reconnects."""
 
 STAGGER = 0.1
-"""Election timeouts between one candidate and the next: all notice the death at once, and each alone would win."""
+"""Election timeouts between successive candidates, because all followers notice a leader's crash at the same time."""
 
 
 class ElectionTimeout:
-    """When a node stands for election next.
+    """The randomized election timer.
 
     Attributes:
-        due: it stands then, unless it hears a leader before.
+        due: the time at which the node campaigns, unless it hears from a leader first.
     """
 
     def __init__(self, *, node: NodeName, log: Log, settings: Consensus, random: random.Random, now: Monotonic) -> None:
@@ -40,15 +37,15 @@ class ElectionTimeout:
         self._abstain_until = now
 
     def restart(self, now: Monotonic) -> None:
-        """Begin it anew, with another random length, against split votes."""
+        """Restart the timer with a new random duration, to avoid split votes."""
         spread = 1 + self._random.random()
         if self._log.turns.last_leader == self._node:
             spread += COURTESY
-        is_alone = self._log.membership.voters.keys() == {self._node}  # then it would leave the lead to nobody
+        is_alone = self._log.membership.voters.keys() == {self._node}  # a sole voter must not abstain
         self.due = Monotonic((now if is_alone else max(now, self._abstain_until)) + spread * self._timeout_s)
 
     def hurry(self, now: Monotonic) -> None:
-        """The leader has probably died: stand soon. The nodes do so one after another; who has led least begins."""
+        """Shorten the timer because the leader has probably crashed. Nodes that have led less often campaign first."""
         turns, voters = self._log.turns, self._log.membership.voters
         order = sorted(voters.keys() - {turns.last_leader}, key=lambda name: (turns.of(name), name))
         place = order.index(self._node) if self._node in order else len(order)
@@ -56,22 +53,22 @@ class ElectionTimeout:
         self.due = Monotonic(min(self.due, max(soon, self._abstain_until)))
 
     def abstain(self, now: Monotonic) -> None:
-        """Do not stand for a while: this node resigned."""
+        """Suspend campaigning for a while, because this node resigned."""
         self._abstain_until = Monotonic(now + ABSTENTION * self._timeout_s)
 
 
 PERIODS = 2
-"""Periods after which the others no longer protect a leader that does not resign."""
+"""Leadership periods (``period_s``) after which followers stop honouring the lease of a leader that does not resign."""
 
 
 class Lease:
-    """While it holds, this node helps nobody else to lead.
+    """The leader's lease, as seen by a follower. While it holds, this node grants no votes or pre-votes.
 
     Attributes:
-        leader: whom this node follows, or itself if it leads; None if it knows no leader.
-        term: of the latest leader. Less than this node's own term if it has voted in a later election, which nobody
-            won: then it reads along.
-        base: the mark that the leader's voters named: the log must lead there before this node signs for it.
+        leader: the current leader, which may be this node; None if unknown.
+        term: the latest leader's term. It is below this node's own term if the node entered a later one in a failed
+            election. The node then replicates the log without signing.
+        election_point: the prepared point in the leader's election QC. The log must match it before this node signs.
     """
 
     def __init__(self, settings: Consensus, now: Monotonic) -> None:
@@ -81,15 +78,15 @@ class Lease:
         self._settings = settings
         self._heard = now
         self._released_until = now
-        """The leader hands over: until then its heartbeats protect it no longer."""
+        """During a leadership transfer, heartbeats don't make the lease hold before this time."""
         self._followed: tuple[Term, NodeName] | None = None
         self._followed_since = now
         self._is_forsaken = False
         self._disowned: tuple[Term, NodeName] | None = None
-        """A leader that this node caught lying, in that term."""
+        """The term and name of the last leader that this node caught violating the protocol."""
 
     def holds(self, now: Monotonic) -> bool:
-        """Say whether this node protects its leader: it hears that one, and has not followed it for too long."""
+        """Return whether the leader was heard from recently, and its lease is not released, revoked or exhausted."""
         is_heard = now < self._heard + self._settings.election_timeout_s
         return self.leader is not None and now >= self._released_until and is_heard and not self._is_used_up(now)
 
@@ -97,17 +94,17 @@ class Lease:
         return self._is_forsaken or now >= self._followed_since + PERIODS * self._settings.period_s
 
     def is_of(self, term: Term, node: NodeName) -> bool:
-        """Say whether this node follows that one, as the leader of that term."""
+        """Return whether this node follows the given node as the leader of the given term."""
         return (term, node) == (self.term, self.leader)
 
     def may_pass_to(self, term: Term, node: NodeName, now: Monotonic) -> bool:
-        """Say whether this node may begin to follow another leader."""
+        """Return whether this node may start to follow the given leader."""
         if self.is_of(term, node) or self.has_disowned(term, node):
             return False
         return term > self.term or (term == self.term and not self.holds(now))
 
     def follow(self, leader: NodeName, vote: Vote, now: Monotonic) -> None:
-        """Begin to follow a leader, for which a quorum has given this vote."""
+        """Start to follow a leader. ``vote`` is from its election QC."""
         self.leader, self.term, self.base = leader, vote.term, vote.mark
         if (vote.term, leader) != self._followed:
             self._followed, self._followed_since = (vote.term, leader), now
@@ -115,30 +112,30 @@ class Lease:
         self._heard = now
 
     def hear(self, now: Monotonic) -> bool:
-        """Take in a word of the leader; False if it came too late to prolong the lease."""
+        """Renew the lease on a message from the leader. Return False if it is revoked or exhausted."""
         if self._is_used_up(now):
             return False
         self._heard = now
         return True
 
     def doubt(self, now: Monotonic) -> None:
-        """The leader has probably died: protect it no longer, until it is heard again."""
+        """Expire the lease until the next message from the leader, which has probably crashed."""
         self._heard = Monotonic(now - self._settings.election_timeout_s)
 
     def release(self, now: Monotonic) -> None:
-        """The leader hands over: its word does not protect it for an election timeout."""
+        """Suspend the lease for an election timeout, because the leader is transferring leadership."""
         self._released_until = Monotonic(now + self._settings.election_timeout_s)
 
     def forsake(self) -> None:
-        """Protect the leader no longer, whatever it says."""
+        """Stop honouring the lease, regardless of heartbeats."""
         self._is_forsaken = True
 
     def restore(self) -> None:
-        """Undo ``forsake``. The limit of ``PERIODS`` still counts from when this node began to follow."""
+        """Undo ``revoke``. ``MAX_LEASE_PERIODS`` still counts from when this node started to follow."""
         self._is_forsaken = False
 
     def disown(self, term: Term, node: NodeName) -> None:
-        """Never follow this leader again: it was caught lying."""
+        """Refuse to follow this leader in this term, because it violated the protocol."""
         self._disowned = term, node
 
     def has_disowned(self, term: Term, node: NodeName) -> bool:

@@ -1,4 +1,4 @@
-"""What the rules compare an entry with: the log before it, and this node's own observations."""
+"""The inputs of the validation rules: the state before an entry, and this node's own observations."""
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass
@@ -14,12 +14,12 @@ from appliance.rounds.studies import Studies
 
 @dataclass(frozen=True, slots=True)
 class Unmasked:
-    """This node's own result for a committed masked sum.
+    """The result of this node's own unmasking of a committed masked sum.
 
     Attributes:
         cohort: the id of the sum's ``Cohort``.
-        digest: of the model; None if the sum is invalid.
-        metrics: of the round's base model.
+        digest: the resulting model's digest; None if the sum is invalid.
+        metrics: the evaluation metrics of the round's base model.
     """
 
     cohort: bytes
@@ -30,17 +30,17 @@ class Unmasked:
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """What this node knows without the leader's word.
+    """Facts that this node knows independently of the leader.
 
     Attributes:
         is_signed: verifies a request's certificate and signature.
-        is_current: tells whether a request's certificate is neither revoked nor expired. Nodes may disagree on that.
-        founding_protocol: the protocol with which this node's configuration founds a cluster.
-        stored: the models and masked sums on this node's disk.
-        live: the peers from which an authenticated message came recently.
-        cohort: the latest one that this node has verified. As a share holder, it also has its shares.
+        is_current: checks that a request's certificate is neither revoked nor expired. Nodes may disagree on this.
+        bootstrap_protocol: the protocol version that this node's configuration sets for a new cluster.
+        stored: the digests of the models and masked sums on this node's disk.
+        live: the peers that recently sent an authenticated message.
+        cohort: the latest one that this node has verified. If the node is a share holder, it also has its shares.
         update: this site's pending update.
-        waited_s: since this node applied the latest model or masked sum.
+        waited_s: the time since this node applied the latest model or masked sum.
     """
 
     node: NodeName
@@ -57,7 +57,7 @@ class Observations:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The state after all earlier entries, committed or not, and who proposes the next one."""
+    """The state after all earlier entries, committed or not, and the leader that proposes the next one."""
 
     term: Term
     leader: NodeName
@@ -68,5 +68,5 @@ class Context:
 
     @property
     def is_founding(self) -> bool:
-        """Whether the cluster was founded with a protocol that its log does not state yet."""
+        """Whether this is a new cluster whose configured protocol version is not in the log yet."""
         return self.studies.awaits_protocol(self.local.founding_protocol)

@@ -1,4 +1,4 @@
-"""The legal transitions of the membership."""
+"""Rules for membership changes."""
 
 from collections.abc import Collection
 
@@ -10,11 +10,11 @@ from appliance.validation.rules import require, wait_for
 
 
 def validate_membership(new: Membership, context: Context) -> None:
-    """Accept the first membership, or one addition, promotion or removal, or the switch to BFT mode."""
+    """Accept the initial membership, or one addition, promotion or removal, or the switch to BFT mode."""
     old, authorized = context.membership, context.studies.authorized
     if context.is_bootstrap:
-        # Sites may reach a founder at different addresses, and each node's own configuration has precedence.
-        require(new.key == old.key and not new.learners, "the first members are not those of cluster.members")
+        # Addresses are not compared: sites may reach a node at different ones, and local configuration has precedence.
+        require(new.key == old.key and not new.learners, "the initial members differ from cluster.members")
         return
     require(not context.is_founding, "the cluster's protocol must be committed first")
     is_signed = context.studies.protocol >= SIGNED_CHANGES
@@ -32,15 +32,15 @@ def validate_membership(new: Membership, context: Context) -> None:
         expected = old.promoted(node)
         require(not is_signed or node in authorized.promotions, f"{node} has not asked to become a voter")
         is_seen = node == context.local.node or node in context.local.live
-        wait_for(is_signed or is_seen, f"this node does not hear {node}, which is to become a voter")
+        wait_for(is_signed or is_seen, f"this node can't reach {node}, which is to become a voter")
     else:
-        require(not old.guarded, "it changes no member")
+        require(not old.guarded, "it adds, promotes or removes no member")
         expected = Membership(old.voters, old.learners, True)
-    require(new == expected, "it is not one addition, promotion or removal")
+    require(new == expected, "it is not a single addition, promotion or removal")
 
 
 def may_remove(node: NodeName, asked_by: Collection[NodeName], membership: Membership) -> bool:
-    """Tell whether a member may be removed: it asked itself, or f + 1 voters did. For a learner, one voter suffices."""
+    """Return whether a member may be removed: it asked itself, or f + 1 voters did (one voter, for a learner)."""
     voters = membership.voters.keys() & set(asked_by)
     return node in asked_by or len(voters) > (membership.liars if node in membership.voters else 0)
 

@@ -1,7 +1,7 @@
 """Rules for masked sums and global models.
 
-A node builds the entry that it expects, and compares all fields. A field comes from the leader's entry only where a
-line here copies it, so a new field is rejected until it has a rule.
+A node builds the entry that it expects, and compares all fields. A field is taken from the leader's entry only where a
+rule copies it explicitly, so a new field is rejected until it has a rule.
 """
 
 import math
@@ -22,20 +22,20 @@ from appliance.validation.context import Context, Unmasked
 from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, require, wait_for
 
 DEADLINE_FRACTION = 0.9
-"""A follower applies an entry later than the leader, so its timer for the same deadline is a little shorter."""
+"""The fraction of a round's deadline that a follower waits. It starts its timer later than the leader does."""
 
 
 def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
-    """Accept the sum of the cohort that this node has verified for the next round."""
+    """Accept the masked sum of the cohort that this node has verified for the next round."""
     study, local = _study(entry.study, context), context.local
     agenda = context.studies.agenda(study)
     require(study.state != "finished", "the study is finished")
-    require(context.studies.locked is None, "the round has a masked sum already")
+    require(context.studies.locked is None, "the round already has a masked sum")
     cohort = local.cohort
     if cohort is None or cohort.id != entry.roster:
         raise UnverifiedEntryError("this node has not verified the cohort of this sum")
     is_current = (cohort.study_digest, cohort.round, cohort.base) == (agenda.study.digest, agenda.round, agenda.base)
-    require(is_current and cohort.term == context.term, "its cohort is of another round or term")
+    require(is_current and cohort.term == context.term, "its cohort belongs to another round or term")
     # Only share holders can verify the seeds that unmask the sum, so every quorum must contain a correct one.
     needed = blocking_set(len(context.membership.voters), context.membership.liars)
     require(len(context.membership.voters.keys() & cohort.holders) >= needed, "it has too few share holders")
@@ -55,7 +55,7 @@ def validate_masked_sum(entry: MaskedSum, context: Context) -> None:
         epsilon=entry.epsilon,
     )
     _compare(entry, expected)
-    require(entry.absent.keys() == {*cohort.voters} - {*cohort.members}, "it names other sites as absent")
+    require(entry.absent.keys() == {*cohort.voters} - {*cohort.members}, "it lists the wrong sites as absent")
     update = local.update if local.node in cohort.members else None
     _validate_epsilon(entry.epsilon, 0.0 if update is None else min(update.epsilon, _budget(agenda)), agenda)
     wait_for(entry.digest in local.stored, "the masked sum is not on this node")
@@ -65,7 +65,7 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     """Accept the study's initial model, a rollback, the result of a round, or the study's final evaluation."""
     study = _study(entry.study, context)
     agenda, head = context.studies.agenda(study), study.lineage.head
-    # A sum that was committed before the study was stopped still ends its round.
+    # A masked sum that was committed before the study was stopped still completes its round.
     require(study.state != "finished" or agenda.locked is not None, "the study is finished")
     is_final = agenda.kind == "judge" and entry.rolled_back_to is None
     expected = GlobalModel(
@@ -90,7 +90,7 @@ def validate_model(entry: GlobalModel, context: Context) -> None:
     )
     expected = fitted(expected, context.studies.protocol)
     if head is None:
-        pass  # the initial model, which the signed start of the study names
+        pass  # the initial model, which the study's signed start request names
     elif entry.rolled_back_to is not None:
         expected = _expect_rollback(entry, expected, study, agenda, context)
     elif agenda.locked is not None and (entry.updates or not is_final):
@@ -128,12 +128,12 @@ def _expect_unmasked(expected: GlobalModel, masked: MaskedSum, context: Context)
 
 
 def _expect_sealed(entry: GlobalModel, expected: GlobalModel, agenda: RoundPlan, context: Context) -> GlobalModel:
-    """Only the leader sees sealed updates, so what follows from them has bounds and no verifier."""
+    """Check bounds only. Followers never see sealed updates, so they can't verify the values derived from them."""
     needed = agenda.study.updates_needed(expected.members)
     # A site that refuses the study during a round may have sent its update before.
     decided = len(context.membership.voters.keys() & context.studies.by_name[entry.study].sites.keys())
     require(needed <= entry.updates <= decided, f"the round must have {needed} to {decided} updates")
-    require(entry.absent.keys() <= context.membership.voters.keys(), "it names a site as absent that is no voter")
+    require(entry.absent.keys() <= context.membership.voters.keys(), "it lists a non-voter as absent")
     _validate_epsilon(entry.epsilon, expected.epsilon, agenda)
     return replace(
         expected,
@@ -152,10 +152,10 @@ def _expect_rollback(
 ) -> GlobalModel:
     target = study.lineage.at(entry.rolled_back_to or 0)
     if target is None:
-        raise InvalidEntryError("the version to which it rolls back is not in the lineage")
+        raise InvalidEntryError("the rollback target is not in the lineage")
     expected = replace(expected, digest=target.digest, rolled_back_to=target.version)
     if entry.request is not None:
-        require(entry.request not in context.studies.answers, "its request was answered before")
+        require(entry.request not in context.studies.answers, "its request was already answered")
         asked = AuthorizeRollback(entry.request, study.digest, target.version)
         is_asked = asked in context.studies.authorized.rollbacks.values()
         require(is_asked or context.studies.protocol < SIGNED_CHANGES, "no member has signed this rollback")
@@ -164,9 +164,9 @@ def _expect_rollback(
         _validate_abandoned(agenda.locked, agenda, context)
         return replace(expected, because=entry.because)
     if agenda.is_summed and agenda.locked is None:
-        # Only the same cohort may train on a model again, so the study needs another base if one of them is gone.
+        # Only the same cohort may train on a model again, so the study needs another base model if a site is gone.
         excused = {*(agenda.sites or ())} - {*study.summed.get(target.digest, ())}
-        require(excused and agenda.kind != "judge", "neither a request nor the metrics call for a rollback")
+        require(excused and agenda.kind != "judge", "neither a request nor the metrics justify a rollback")
         wait_for(_is_overdue(agenda, context), "the round's deadline has not passed on this node")
         return replace(expected, because=entry.because)
     return _expect_rollback_to_best(entry, expected, study, agenda, context)
@@ -189,15 +189,15 @@ def _expect_rollback_to_best(
         head = EvaluatedModel(expected.version - 1, agenda.base, entry.judged, absent, members)
         because = race.fallen(head, agenda.study.aggregation.most_drop)
     is_best = race.judged is not None and race.judged.version == entry.rolled_back_to
-    require(because and is_best, "the metrics do not call for a rollback to this version")
+    require(because and is_best, "the metrics do not justify a rollback to this version")
     return replace(expected, because=because)
 
 
 def _validate_abandoned(masked: MaskedSum, agenda: RoundPlan, context: Context) -> None:
-    """A round may end without its sum if that is invalid, or was not committed as a model by the deadline."""
+    """Allow a round to end without its sum if the sum is invalid, or no model was committed by the deadline."""
     own = context.local.unmasked
     is_invalid = own is not None and own.cohort == masked.roster and own.digest is None
-    wait_for(is_invalid or _is_overdue(agenda, context), "the round's sum may still give a model")
+    wait_for(is_invalid or _is_overdue(agenda, context), "the round's sum may still yield a model")
 
 
 def _unmasked(masked: MaskedSum, context: Context) -> Unmasked:
@@ -221,7 +221,7 @@ def _validate_epsilon(epsilon: float, spent: float, agenda: RoundPlan) -> None:
 
 def _compare(entry: Struct, expected: Struct) -> None:
     different = [name for name in entry.__struct_fields__ if not _equal(name, entry, expected)]
-    require(not different, f"this node expects other values of: {', '.join(different)}")
+    require(not different, f"this node expects different values for: {', '.join(different)}")
 
 
 def _equal(name: str, entry: Struct, expected: Struct) -> bool:
@@ -230,7 +230,7 @@ def _equal(name: str, entry: Struct, expected: Struct) -> bool:
 
 
 def _close(told: object, own: object) -> bool:
-    """Compare metrics, whose last digits depend on the processor."""
+    """Compare metrics with a tolerance, because their last digits depend on the processor."""
     if isinstance(told, dict) and isinstance(own, dict):
         return told.keys() == own.keys() and all(_close(told[key], own[key]) for key in own)
     if isinstance(told, float) and isinstance(own, float):

@@ -7,8 +7,8 @@ from appliance.validation.rules import require, wait_for
 
 
 def validate_request(signed: SignedRequest, context: Context) -> None:
-    """Accept a member's signed request, once."""
-    require(context.local.is_signed(signed), "the site that asks has not signed this")
+    """Accept a member's signed request, unless it is a replay."""
+    require(context.local.is_signed(signed), "the requesting site has not signed it")
     request = read_demand(signed)
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
@@ -22,10 +22,10 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
 
 
 def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
-    """Accept a later protocol if all members have signed it in this term, or the cluster is founded with it."""
-    require(context.studies.protocol < upgrade.protocol <= PROTOCOL, "it is no later protocol that this node knows")
+    """Accept a later protocol if all members have signed it in this term, or a new cluster is configured with it."""
+    require(context.studies.protocol < upgrade.protocol <= PROTOCOL, "the protocol is not newer, or is unknown here")
     if context.is_founding and not upgrade.signatures:
-        require(upgrade.protocol == context.local.founding_protocol, "it is not the protocol of cluster.protocol")
+        require(upgrade.protocol == context.local.founding_protocol, "the protocol differs from cluster.protocol")
         return
     require(
         upgrade.signatures.keys() == context.membership.names,

@@ -1,4 +1,4 @@
-"""The two ways in which a rule can fail."""
+"""The two ways in which a validation rule can fail: the entry is invalid, or can't be verified yet."""
 
 
 class InvalidEntryError(Exception):

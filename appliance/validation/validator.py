@@ -1,4 +1,4 @@
-"""Validates each entry of a proposal against the state that the entries before it give."""
+"""Validates each entry of a proposal against the state that results from all earlier entries."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -19,7 +19,7 @@ from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, 
 
 
 def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:
-    """Tell whether a data entry may enter the log at all. This needs no state, so every node answers the same."""
+    """Return whether a data entry may enter the log at all. The check is stateless, so all nodes agree."""
     try:
         found = read_entry(data)
     except RemoteError:
@@ -30,7 +30,7 @@ def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> b
 
 
 def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objection | None:
-    """Return why this node does not sign a proposal; None if it does. ``studies`` is not changed."""
+    """Return why this node must not sign a proposal, or None if it may. ``studies`` is not modified."""
     context = Context(proposal.term, proposal.leader, proposal.membership, proposal.is_bootstrap, studies, local)
     earlier = list(proposal.unapplied)
     for entry in proposal.entries:
@@ -49,7 +49,7 @@ def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objec
 
 
 def _validate_entry(entry: Entry, context: Context) -> None:
-    require(entry == Entry(entry.index, context.term, entry.kind, entry.data), "it is not of the leader's term")
+    require(entry == Entry(entry.index, context.term, entry.kind, entry.data), "it is not from the leader's term")
     if entry.kind == "leads":
         require(entry.data == context.leader.encode(), "it names another leader")
         return
