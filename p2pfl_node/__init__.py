@@ -1,6 +1,6 @@
-"""What programs and tasks of your own import. It stays from release to release (docs/api.md).
+"""The public Python API for scripts and custom tasks. It is stable across releases (see docs/api.md).
 
-A name is loaded when it is first used: a program that only talks to its node never imports PyTorch.
+Names are imported lazily, so a program that only talks to its node never imports PyTorch.
 """
 
 from typing import TYPE_CHECKING
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from appliance.trainer.task import Samples, Stored, Task
     from appliance.trainer.vision import declare_operators
 else:
-    # Type checkers don't see this: with it, they would take any name for one of this module.
+    # Hidden from type checkers: with a module-level ``__getattr__`` they would accept any attribute name.
     from importlib import import_module
 
-    _HOMES = {
+    _MODULES = {
         "Counts": "appliance.aggregation.counts",
         "Node": "appliance.sdk.node",
         "NodeGoneError": "appliance.common.errors",
@@ -51,9 +51,9 @@ else:
     }
 
     def __getattr__(name):
-        if name not in _HOMES:
+        if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return globals().setdefault(name, getattr(import_module(_HOMES[name]), name))
+        return globals().setdefault(name, getattr(import_module(_MODULES[name]), name))
 
     def __dir__():
         return sorted({*globals(), *__all__})

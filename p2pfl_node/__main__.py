@@ -1,4 +1,4 @@
-"""``python -m p2pfl_node``: the command line, where the PATH lacks ``p2pfl-node``."""
+"""``python -m p2pfl_node``: runs the CLI when ``p2pfl-node`` is not on the PATH."""
 
 from appliance.cli.main import main
 

@@ -1,1 +1,1 @@
-"""The command line."""
+"""The ``p2pfl-node`` command-line interface."""

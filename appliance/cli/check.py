@@ -1,4 +1,4 @@
-"""``p2pfl-node check``: tells whether the node would start, and whether this site can take part in a study."""
+"""``p2pfl-node check``: validates the node's configuration, or dry-runs a study on this site's data."""
 
 import importlib.util
 import os
@@ -22,16 +22,16 @@ from appliance.site.client import INSTALLED
 from appliance.trainer.import_errors import import_problem
 
 NODE, TRAINER = "p2pfl-node", "p2pfl-trainer"
-"""The users of the installed services. The first has the keys and the network, the second has the data."""
+"""System users of the installed services. The node has the keys and network access; the trainer reads the data."""
 
 
-@click.command(short_help="Check the configuration, or whether this site can do a study.")
+@click.command(short_help="Validate the configuration, or dry-run a study.")
 @config_option
 @click.argument("study_file", metavar="[STUDY]", type=click.Path(path_type=Path), required=False)
 def check(file: Path, study_file: Path | None) -> None:
-    """Check the node's configuration and its files, without starting it.
+    """Validate the node's configuration and files without starting the node.
 
-    With a STUDY file: load this site's data as the study wants it, train one batch, and say what was seen.
+    With a STUDY file: load this site's data as the study specifies, train on one batch, and print a report.
     """
     config = load(file)
     if study_file is not None:
@@ -48,38 +48,38 @@ def check(file: Path, study_file: Path | None) -> None:
 def _check_node(config: Config, file: Path) -> None:
     def work() -> str:
         identity, doubts = examine(config, file)
-        good_until = f"certificate good until {identity.expires_at:%Y-%m-%d}"
+        good_until = f"certificate valid until {identity.expires_at:%Y-%m-%d}"
         can = f"{config.node} of {config.cluster.name} can start; {len(config.cluster.members)} members, {good_until}"
-        return "\n".join([f"{file}: {can}", *(f"But {doubt}" for doubt in doubts)])
+        return "\n".join([f"{file}: {can}", *(f"Warning: {doubt}" for doubt in doubts)])
 
     click.echo(_as_service(NODE, config, work))
     members = tomllib.loads(read(file))["cluster"]["members"].values()
     if config.consensus.engine != "raftos" and any("consensus_port" in member for member in members):
         click.echo('consensus_port has no effect: only engine = "raftos" uses it, and no firewall needs to open it')
     if config.state != INSTALLED:
-        click.echo("its trainer will have the node's user and network; the installed services keep them apart")
+        click.echo("the trainer will share the node's user and network; the installed services isolate them")
 
 
 def _check_study(config: Config, study_file: Path, study: Study) -> str:
-    """Try to train a study without leaving files behind; return a report. Raises OperatorError."""
+    """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
     if importlib.util.find_spec("torch") is None:
-        return f"{study_file}: not tried, since this Python has no PyTorch"
+        return f"{study_file}: skipped, because PyTorch is not installed in this Python"
     initial = read_initial(study, study_file.parent)
 
     def work() -> str:
         return _try_to_train(config, study, initial)
 
     seen = _as_service(TRAINER, config, work)
-    return f"{study_file}: this site can do the study {study.name}\n{seen}"
+    return f"{study_file}: this site can run the study {study.name}\n{seen}"
 
 
 def _as_service(user: str, config: Config, work: Callable[[], str]) -> str:
-    """Do a service's work as the service's user, who may read less than root."""
+    """Run ``func`` as the service's user if called as root on an installed node: root could read more files."""
     return _as_user(user, work) if config.state == INSTALLED and os.geteuid() == 0 else work()
 
 
 def _as_user(name: str, work: Callable[[], str]) -> str:
-    """Do work as another user, because it may run a plug-in's code. Raises OperatorError if that fails."""
+    """Run ``func`` in a child process as another user, since it may run plug-in code. Raises OperatorError."""
     user = pwd.getpwnam(name)
     reading, writing = os.pipe()
     child = os.fork()
@@ -94,7 +94,7 @@ def _as_user(name: str, work: Callable[[], str]) -> str:
         except OperatorError as error:
             os.write(writing, str(error).encode())
         except BaseException as error:
-            os.write(writing, f"this can't be tried ({type(error).__name__}: {error})".encode())
+            os.write(writing, f"the check could not run ({type(error).__name__}: {error})".encode())
         finally:
             os._exit(status)
     os.close(writing)
@@ -102,13 +102,13 @@ def _as_user(name: str, work: Callable[[], str]) -> str:
         text = pipe.read()
     _, status = os.waitpid(child, 0)
     if status or not text:
-        raise OperatorError(text or "the process that tried it ended without a word")
+        raise OperatorError(text or "the check process exited without output")
     return text
 
 
 def _try_to_train(config: Config, study: Study, initial: bytes | None) -> str:
-    from appliance.trainer.session import trainer_for  # noqa: PLC0415 - loads PyTorch, a second
-    from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - needs PyArrow, which a node lacks
+    from appliance.trainer.session import trainer_for  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
 
     code = config.studies.code
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
@@ -129,7 +129,7 @@ def _try_to_train(config: Config, study: Study, initial: bytes | None) -> str:
 
 
 def _place(error: BaseException, code: Path | None) -> str:
-    """Return the place of an error in the site's own code; empty if the error isn't from there."""
+    """Return the file and line of the innermost frame in the site's own code, or "" if there is none."""
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if code and code in Path(frame.filename).parents:
             return f" ({Path(frame.filename).name}, line {frame.lineno})"

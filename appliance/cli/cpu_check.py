@@ -1,4 +1,4 @@
-"""Checks the processor before NumPy is imported, which would end the process with "Illegal instruction"."""
+"""Checks CPU features before NumPy is imported; on an unsupported CPU, the import dies with "Illegal instruction"."""
 
 import re
 import subprocess
@@ -7,11 +7,11 @@ from pathlib import Path
 
 CPUINFO = Path("/proc/cpuinfo")
 _X86_64_V2 = frozenset({"cx16", "lahf_lm", "popcnt", "pni", "ssse3", "sse4_1", "sse4_2"})
-"""As Linux names the instructions; pni is SSE3."""
+"""The x86-64-v2 feature flags as named in /proc/cpuinfo; pni is SSE3."""
 
 
 def check_processor() -> None:
-    """Exit with a message if this processor can't run the installed NumPy."""
+    """Exit with an error message if this CPU cannot run the installed NumPy."""
     try:
         with CPUINFO.open() as lines:
             flags = next((line.split() for line in lines if re.match(r"flags\s*:", line)), None)
@@ -19,7 +19,7 @@ def check_processor() -> None:
         return
     if flags is None or not (missing := _X86_64_V2.difference(flags)):  # None: not x86
         return
-    # Older releases and distributions' builds of NumPy need less, so the installed one is tried.
+    # Older releases and distribution builds of NumPy have lower requirements, so test the installed one.
     if subprocess.run([sys.executable, "-P", "-c", "import numpy"], capture_output=True, check=False).returncode:
         sys.exit(
             f"Error: NumPy needs a processor with x86-64-v2, and this one lacks {', '.join(sorted(missing))}; "

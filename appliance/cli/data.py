@@ -1,4 +1,4 @@
-"""``p2pfl-node data``: shows this site's tables, and the statistics of all sites' tables together."""
+"""``p2pfl-node data``: column statistics of this site's tables, and pooled statistics across all sites."""
 
 from pathlib import Path
 
@@ -17,30 +17,30 @@ from appliance.operator.client import NodeApi
 
 @click.group()
 def data() -> None:
-    """The tables that studies learn from."""
+    """Inspect tabular training data."""
 
 
 @data.command()
 @config_option
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
-    """Show the columns of this site's table NAME. Nothing of it leaves this machine."""
+    """Summarize the columns of this site's table NAME. No data leaves this machine."""
     from appliance.trainer.tabular.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
     from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
 
     tables = {key: each for key, each in load(file).data.items() if each.source == "table"}
     if not tables:
-        raise OperatorError(f'this site has no table; name one in {file}: [data.NAME], source = "table", path = ...')
+        raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
     if name not in tables and (name is not None or len(tables) > 1):
         known = ", ".join(sorted(tables))
         raise OperatorError(
-            f"{'say which table' if name is None else f'there is no table {name}'}; this site has {known}"
+            f"{'specify a table' if name is None else f'there is no table {name}'}; this site has {known}"
         )
     described = tables[name] if name else next(iter(tables.values()))
-    assert described.path is not None  # noqa: S101 - a table has one
+    assert described.path is not None  # noqa: S101 - a table source always has a path
     naming = ColumnMapping(described)
     content = Table(described.path, naming=naming)
-    numbers = ("missing", "different", "least", "mean", "most")
+    numbers = ("missing", "distinct", "min", "mean", "max")
     columns = table("column", *numbers, right=numbers)
     for column in content.names:
         found, study = content.summary(column), naming.study(column)
@@ -50,17 +50,17 @@ def describe(file: Path, name: str | None) -> None:
     click.echo(f"{described.path}: {content.rows} rows")
     console().print(columns)
     if content.unread:
-        click.echo(f"neither text nor numbers, so no study can use them: {shown(', '.join(content.unread))}")
+        click.echo(f"unsupported columns (neither text nor numeric): {shown(', '.join(content.unread))}")
 
 
 @data.command()
 @config_option
-@click.option("--study", help="Whose; without it, of the study that trained last.")
+@click.option("--study", help="Study name.  [default: the most recently trained study]")
 def statistics(file: Path, study: str | None) -> None:
-    """Show what all sites know together of the columns of numbers.
+    """Show statistics of the numeric columns, pooled across all sites.
 
-    It follows from sums that each site tells before a study's first training. No site tells a sum of fewer than 10
-    values.
+    They are computed from the sums that each site reports in the statistics round, before training starts. No site
+    reports a sum of fewer than 10 values.
     """
     api = NodeApi(load(file).state)
     lineage = api.lineage(study)
@@ -73,16 +73,16 @@ def statistics(file: Path, study: str | None) -> None:
     names = [*task.options.get("numbers", [])]
     label = [task.options["label"]] if task.name == "tabular" and "classes" not in task.options else []
     if pooled is None or not names + label:
-        raise OperatorError(f"the study {newest.study} learns from no table with columns of numbers")
+        raise OperatorError(f"the study {newest.study} does not use a table with numeric columns")
     if not pooled.any():
-        raise OperatorError(f"the sites have not told their sums for the study {newest.study} yet; try again soon")
-    numbers = ("values", "missing", "mean", "spread")
+        raise OperatorError(f"the statistics round of the study {newest.study} has not finished; try again soon")
+    numbers = ("count", "missing", "mean", "std")
     columns = table("column", *numbers, right=numbers)
-    # The columns are: the numbers, their logarithms, and the label if it is an amount.
+    # Column order in ``pooled``: the numeric features, their logarithms, then the target for regression.
     told = [*zip(names, pooled.T, strict=False), *zip(label, pooled.T[-1:], strict=False)]
     for name, (values, missing, mean, spread) in told:
         columns.add_row(Text(shown(name)), f"{values:.0f}", f"{missing:.0f}", _number(mean), _number(spread))
-    click.echo(f"{newest.study}: the tables of all sites together")
+    click.echo(f"{newest.study}: statistics pooled across all sites")
     console().print(columns)
 
 

@@ -1,4 +1,4 @@
-"""``p2pfl-node evidence``: writes a file that shows an auditor how a study's models came about."""
+"""``p2pfl-node evidence``: exports a study's signed audit trail."""
 
 import shlex
 from pathlib import Path
@@ -14,19 +14,19 @@ from appliance.operator.client import NodeApi
 from appliance.storage.files import write_atomically
 
 
-@click.command(short_help="Write a file that shows auditors how a study's models came about.")
+@click.command(short_help="Export a study's signed audit trail.")
 @config_option
 @click.argument("study")
-@click.option("--out", type=click.Path(path_type=Path), help="The file; without it, STUDY-evidence.json.")
-@click.option("--force", is_flag=True, help="Overwrite what is there.")
+@click.option("--out", type=click.Path(path_type=Path), help="Output file.  [default: STUDY-evidence.json]")
+@click.option("--force", is_flag=True, help="Overwrite an existing file.")
 @click.option(
     "--founders",
     multiple=True,
     metavar="A,B,C",
-    help="Verify the file from these founding members on; repeat it for each recovery.",
+    help="Verify the file starting from these founding members; repeat for each recovery.",
 )
-@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The authority's revoked.pem.")
-@click.option("--allow-majority", is_flag=True, help="For a cluster that version 0.1 founded.")
+@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The CA's CRL (revoked.pem).")
+@click.option("--allow-majority", is_flag=True, help="Accept majority quorums, for a cluster created by version 0.1.")
 def evidence(
     *,
     file: Path,
@@ -37,24 +37,24 @@ def evidence(
     revoked: tuple[Path, ...],
     allow_majority: bool,
 ) -> None:
-    """Write a file that shows who approved STUDY, and which members have signed each version.
+    """Export an evidence file: who approved STUDY, and which members signed each model version.
 
-    Anybody can check it years later, without this cluster, given the authority's certificate and the founding members.
+    Anyone can verify the file offline, even years later, given the CA certificate and the founding members.
     """
     if not founders and (revoked or allow_majority):
         raise click.UsageError("--revoked and --allow-majority need --founders")
     root = check.Root([check.names_in(each) for each in founders], revoked, allow_majority) if founders else None
     path = out or Path(f"{study}-evidence.json")
     if path.exists() and not force:
-        raise OperatorError(f"{path} is there already; give --force to overwrite it")
+        raise OperatorError(f"{path} already exists; use --force to overwrite it")
     config = load(file)
     write_atomically(path, NodeApi(config.state).evidence(study), 0o644, may_replace=force)
     options = [f"--founders={each}" for each in founders] + [f"--revoked={each}" for each in revoked]
     options += ["--allow-majority"] * allow_majority
     command = shlex.join(["python", check.__file__, str(path), str(config.identity.ca), *options])
-    click.echo(f"{path} can be checked anywhere: {command}")
+    click.echo(f"{path} can be verified offline: {command}")
     try:
         for line in check.check(path, config.identity.ca, [], root=root):
             click.echo(line)
     except check.WrongError as error:
-        raise OperatorError(f"{path} does not show everything: {error}") from None
+        raise OperatorError(f"{path} failed verification: {error}") from None

@@ -1,4 +1,4 @@
-"""``p2pfl-node experiment``: the paper's experiments, each on real nodes on this machine."""
+"""``p2pfl-node experiment``: reproduces the paper's experiments on a local cluster."""
 
 import os
 import platform
@@ -27,30 +27,28 @@ _Run = Callable[[ExperimentRunner], Result]
 
 DIGITS_INSTEAD = "data: the embedded digits, not MNIST (for that: --data mnist:PATH)"
 
-data_option = click.option(
-    "--data", type=ImageSource(), help="Where the nodes' data is from.  [default: the embedded digits]"
-)
+data_option = click.option("--data", type=ImageSource(), help="Data source.  [default: the embedded digits]")
 out_option = click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("results"),
     show_default=True,
-    help="Folder for JSON, CSV, report and plots.",
+    help="Output directory for JSON, CSV, report and plots.",
 )
 
 
-@click.group(short_help="Run the paper's experiments on real nodes.")
+@click.group(short_help="Reproduce the paper's experiments on a local cluster.")
 def experiment() -> None:
-    """Run the paper's experiments, each on real node processes on this machine.
+    """Reproduce the paper's experiments with real node processes on this machine.
 
-    Results go to a folder: all that was measured as JSON and CSV, a report in Markdown, and plots as PNG and SVG if
+    The output directory receives all measurements as JSON and CSV, a Markdown report, and PNG and SVG plots if
     matplotlib is installed.
     """
 
 
-@experiment.command("table1", short_help="Table I: participants, and the model aggregated from them.")
+@experiment.command("table1", short_help="Table I: participant and global model metrics.")
 @data_option
-@click.option("--seeds", type=click.IntRange(1, 100), default=5, show_default=True, help="How often, with other seeds.")
+@click.option("--seeds", type=click.IntRange(1, 100), default=5, show_default=True, help="Number of random seeds.")
 @out_option
 def table1(*, data: tuple[str, Path | None] | None, seeds: int, out: Path) -> None:
     """Table I: loss and accuracy of each participant, and of the global model aggregated from them."""
@@ -59,42 +57,42 @@ def table1(*, data: tuple[str, Path | None] | None, seeds: int, out: Path) -> No
 
 @experiment.command("learning-rate", short_help="Figures 5 and 6: loss and accuracy against the learning rate.")
 @data_option
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="How many, at each rate.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Rounds per learning rate.")
 @out_option
 def sweep(*, data: tuple[str, Path | None] | None, rounds: int, out: Path) -> None:
     """Figures 5 and 6: loss and accuracy of the global model against Adam's learning rate, from 1e-5 to 1e-1."""
     _perform(data, out, lambda laboratory: learning_rate(laboratory, rounds))
 
 
-@experiment.command("table2", short_help="Table II: follower, candidate or leader, step by step.")
+@experiment.command("table2", short_help="Table II: Raft role of each node, step by step.")
 @data_option
 @out_option
 def table2(*, data: tuple[str, Path | None] | None, out: Path) -> None:
-    """Table II: what each node is at the start, at an election, a resignation and a re-election."""
+    """Table II: each node's role at startup, and after an election, a resignation and a re-election."""
     _perform(data, out, table_two)
 
 
-@experiment.command("failover", short_help="Kill leaders: the time until another leads.")
+@experiment.command("failover", short_help="Measure leader failover time.")
 @data_option
-@click.option("--kills", type=click.IntRange(1, 10_000), default=30, show_default=True, help="How many leaders.")
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Of the moments of the kills.")
+@click.option("--kills", type=click.IntRange(1, 10_000), default=30, show_default=True, help="Leaders to kill.")
+@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the kill times.")
 @out_option
 def kills(*, data: tuple[str, Path | None] | None, kills: int, seed: int, out: Path) -> None:
-    """Kill one leader after another with -9: the time until a new one, and until the next committed model."""
+    """Kill the leader repeatedly (SIGKILL); measure the time to a new leader and to the next committed model."""
     _perform(data, out, lambda laboratory: failover(laboratory, kills, seed))
 
 
-@experiment.command("rotation", short_help="Seven periods: how often each node leads.")
+@experiment.command("rotation", short_help="Measure how often each node is elected leader.")
 @data_option
-@click.option("--periods", type=click.IntRange(1, 10_000), default=7, show_default=True, help="How many.")
+@click.option("--periods", type=click.IntRange(1, 10_000), default=7, show_default=True, help="Number of periods.")
 @out_option
 def turns(*, data: tuple[str, Path | None] | None, periods: int, out: Path) -> None:
-    """Seven periods, shortened to seconds, each ended by a resignation: how often each node leads."""
+    """Count how often each node is elected, over leadership periods of seconds that each end in a resignation."""
     _perform(data, out, lambda laboratory: rotation(laboratory, periods))
 
 
 def _perform(data: tuple[str, Path | None] | None, out: Path, run: _Run) -> None:
-    """Run an experiment, write its files and show it."""
+    """Run an experiment, write its result files and print a summary."""
     console = Console()
     report.prepare(out)
     source, path = data or ("digits", None)

@@ -1,4 +1,4 @@
-"""``p2pfl-node init``: makes a ready cluster in a folder."""
+"""``p2pfl-node init``: generates a ready-to-run cluster in a directory."""
 
 import shlex
 from pathlib import Path
@@ -15,7 +15,7 @@ NODES = 5
 
 
 class DataSource(click.ParamType[tuple[str, Path | None]]):
-    """``digits``, ``mnist:`` and a folder, or ``table:`` and a file."""
+    """Parameter type for ``digits``, ``mnist:PATH`` or ``table:FILE``."""
 
     name = "digits|mnist:PATH|table:FILE"
 
@@ -31,7 +31,7 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
 
 
 class ImageSource(DataSource):
-    """The data for the paper's network: ``digits``, or ``mnist:`` and a folder."""
+    """Parameter type for the image data of the paper's network: ``digits`` or ``mnist:PATH``."""
 
     name = "digits|mnist:PATH"
 
@@ -44,36 +44,34 @@ class ImageSource(DataSource):
         return source, path
 
 
-@click.command(short_help="Make a ready cluster: keys, configuration, data.")
+@click.command(short_help="Generate a cluster: keys, configuration and data.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
-@click.option(
-    "--nodes", type=click.IntRange(min=1), help=f"How many nodes.  [default: one for each --host, or {NODES}]"
-)
+@click.option("--nodes", type=click.IntRange(min=1), help=f"Number of nodes.  [default: one per --host, or {NODES}]")
 @click.option(
     "--host",
     "hosts",
     multiple=True,
     default=["127.0.0.1"],
     show_default=True,
-    help="Address of all nodes; or given several times, once for each node.",
+    help="Address of all nodes, or repeat once per node.",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
     default=7000,
     show_default=True,
-    help="Mesh P, consensus P+1, operator P+2. Each further node on the same host gets 10 more.",
+    help="Ports: mesh P, consensus P+1, operator P+2. Add 10 for each further node on the same host.",
 )
-@click.option("--data", type=DataSource(), default="digits", show_default=True, help="Where the nodes' data is from.")
+@click.option("--data", type=DataSource(), default="digits", show_default=True, help="Data source.")
 @click.option(
     "--alpha",
     type=click.FloatRange(min=0, min_open=True),
-    help="Skew the labels of the shards by Dirichlet(alpha); IID without it.",
+    help="Split the data non-IID, with Dirichlet(alpha) label skew.  [default: IID]",
 )
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Of the split into shards.")
-@click.option("--task", default="ann", show_default=True, help="What is learned: ann, cnn, tabular, or MODULE:FACTORY.")
-@click.option("--task-folder", type=click.Path(path_type=Path), help="Where the task's module lies.")
-@click.option("--cluster", "name", default="p2pfl", show_default=True, help="The cluster's name.")
+@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the data split.")
+@click.option("--task", default="ann", show_default=True, help="Task: ann, cnn, tabular, or MODULE:FACTORY.")
+@click.option("--task-folder", type=click.Path(path_type=Path), help="Directory that contains the task's module.")
+@click.option("--cluster", "name", default="p2pfl", show_default=True, help="Cluster name.")
 def init(
     *,
     folder: Path,
@@ -87,9 +85,9 @@ def init(
     task_folder: Path | None,
     name: str,
 ) -> None:
-    """Make a ready cluster in DIR: authority, and for each node its configuration, keys and share of the data.
+    """Generate a cluster in DIR: a CA, and each node's configuration, keys and data shard.
 
-    Its first study, study.toml in each node's folder, begins by itself.
+    The first study (study.toml in each node's directory) starts automatically.
     """
     nodes = nodes or (len(hosts) if len(hosts) > 1 else NODES)
     folder_of_code = task_folder.absolute() if task_folder else None
@@ -105,12 +103,12 @@ def init(
     )
     files = create_cluster(folder, plan)
     click.echo(
-        f"{folder}: the cluster {name}, {nodes} node{'s' if nodes > 1 else ''}\n"
+        f"{folder}: created the cluster {name} with {nodes} node{'s' if nodes > 1 else ''}\n"
         f"Run all nodes in this terminal, until Ctrl-C:\n"
         f"  {program()} run --all {shlex.quote(str(folder))}\n"
-        f"Or start each by itself, here or with its folder copied to its own machine:\n"
+        f"Or start each node separately, here or on a machine with its directory:\n"
         f"  {program()} run --config {shlex.quote(str(files[0]))}\n"
-        f"See what it does:\n"
+        f"Watch the status:\n"
         f"  {program()} status --config {shlex.quote(str(files[0]))} --watch\n"
-        f"Keep {folder / 'ca' / 'ca.key'} off the nodes' machines: it makes new members."
+        f"Keep {folder / 'ca' / 'ca.key'} off the nodes' machines: it issues member certificates."
     )

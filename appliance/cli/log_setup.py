@@ -1,4 +1,4 @@
-"""Sends the daemon's log to systemd's journal, with fields, or else to standard error, for people."""
+"""Logging setup: structured records to the systemd journal if available, otherwise plain text to standard error."""
 
 import logging
 import os
@@ -16,18 +16,18 @@ _REMEMBERED = 256
 
 
 def set_up(node: NodeName, level: str) -> JournalHandler | None:
-    """Set up the log of this node's process; return the journal's handler if the log goes to the journal."""
+    """Configure logging for this process. Return the journal handler, or None if logging to standard error."""
     handler, journal = _handler(node)
     handler.addFilter(Repeats(system_clock))
     logging.basicConfig(handlers=[handler], force=True)
     set_level(level)
-    # At INFO and below, asyncio's log only helps its own developers.
+    # Below WARNING, asyncio's messages are only useful for debugging asyncio itself.
     logging.getLogger("asyncio").setLevel(logging.WARNING)
     return journal
 
 
 def set_level(level: str) -> None:
-    """Log from this level on (``logging.level``)."""
+    """Set the root log level (``logging.level``)."""
     logging.getLogger().setLevel(level.upper())
 
 
@@ -46,19 +46,18 @@ def _handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
 
 
 class PriorityFormatter(PlainFormatter):
-    """One line for each event, after its priority (sd-daemon(3)): for a journal that only reads standard error."""
+    """Prefixes each line with its sd-daemon(3) priority, for a journal that only captures standard error."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the lines of a record, each with its priority."""
         priority = f"<{PRIORITIES.get(record.levelno, 6)}>"
         return "\n".join(priority + line for line in super().format(record).splitlines())
 
 
 class Repeats(logging.Filter):
-    """Logs the same line only once a minute, and then says how often it was left out.
+    """Suppresses identical messages for a minute; the next one that is logged reports the suppressed count.
 
-    Records with ``is_news`` in their ``extra`` are always logged: a peer that goes down twice in a minute is worth two
-    lines.
+    Records with ``is_news`` in their ``extra`` are never suppressed: if a peer goes down twice in a minute, both events
+    should be logged.
     """
 
     def __init__(self, clock: Clock, interval_s: float = REPEATED_EVERY_S) -> None:
@@ -69,7 +68,7 @@ class Repeats(logging.Filter):
         self._lock = threading.Lock()  # records come from several threads
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Tell whether to log a record; add to it how many equal ones were left out."""
+        """Return whether to log a record, and append the number of suppressed duplicates to its message."""
         if getattr(record, "is_news", False):
             return True
         now, text = self._clock(), record.getMessage()
@@ -83,5 +82,5 @@ class Repeats(logging.Filter):
             if len(self._said) > _REMEMBERED:
                 self._said.popitem(last=False)
         if left_out:
-            record.msg, record.args = f"{text} ({left_out} more since this was last said)", ()
+            record.msg, record.args = f"{text} ({left_out} duplicates suppressed)", ()
         return True

@@ -1,4 +1,4 @@
-"""The root of the command line. Imports only the command that is called, which saves memory in the node."""
+"""Entry point of the CLI. Commands are imported lazily, which reduces the node's memory use."""
 
 import importlib
 from typing import Any
@@ -30,25 +30,25 @@ _COMMANDS = {
     "experiment": "experiment",
     "pki": "pki",
 }
-"""The module of each command, in the order of the help text."""
+"""Maps each command to its module, in the order shown by ``--help``."""
 _ONLY_TRAINER = {"torch", "pyarrow", "dp_accounting", "scipy"}
-"""Modules that the package p2pfl-node-core lacks. Most commands don't need them."""
+"""Modules that the p2pfl-node-core package does not include. Most commands don't need them."""
 
 
 class _Commands(click.Group):
-    """Imports a command when it is called. Shows an operator's mistake as one sentence: exit 1, no stack trace."""
+    """Imports commands on demand, and reports an OperatorError as one line with exit status 1, without a traceback."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - override
         return list(_COMMANDS)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - override
         if cmd_name not in _COMMANDS:
             return None
         command: click.Command = getattr(importlib.import_module(f"appliance.cli.{_COMMANDS[cmd_name]}"), cmd_name)
         return command
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a command. Its help always shows the program's name, even after ``python -m``."""
+        """Run a command. Help texts always show ``p2pfl-node`` as the program name, even under ``python -m``."""
         check_what_is_written()
         check_processor()
         return super().main(*args, **{"prog_name": PROGRAM, **kwargs})
@@ -62,7 +62,7 @@ class _Commands(click.Group):
             if missing.name not in _ONLY_TRAINER:
                 raise
             raise click.ClickException(
-                f"this needs {missing.name}, which is not installed; install the package p2pfl-trainer, "
+                f"this command needs {missing.name}, which is not installed; install the package p2pfl-trainer, "
                 "or use a Python that has it (/etc/sysconfig/p2pfl-trainer)"
             ) from None
 
@@ -70,10 +70,10 @@ class _Commands(click.Group):
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name=PROGRAM)
 def main() -> None:
-    """Federated learning with no server to lose.
+    """Peer-to-peer federated learning without a central server.
 
-    Several organisations each keep private data and run one node. Raft elects one of them as a transient aggregator;
-    when it dies or its period ends, another takes over and nothing is lost.
+    Each organisation keeps its data private and runs one node. Raft elects one node as a temporary aggregator. If it
+    fails or its period ends, another node takes over and no work is lost.
     """
 
 

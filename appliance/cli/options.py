@@ -1,4 +1,4 @@
-"""Options that several commands share."""
+"""Options and helpers shared by several commands."""
 
 import shlex
 import shutil
@@ -19,12 +19,12 @@ config_option = click.option(
     show_default=True,
     envvar="P2PFL_CONFIG",
     show_envvar=True,
-    help="The node's configuration.",
+    help="Node configuration file.",
 )
 
 
 def program() -> str:
-    """Return how to call this program again: by its name if that is in the PATH, else in the same way as now."""
+    """Return the command that invokes this program: its name if it is on the PATH, else the current invocation."""
     called = sys.argv[0]
     found = shutil.which(PROGRAM)
     if Path(called).name == "__main__.py":

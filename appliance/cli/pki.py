@@ -1,4 +1,4 @@
-"""``p2pfl-node pki``: certificates. A node's private key never leaves the node; only a request travels."""
+"""``p2pfl-node pki``: certificate management. Private keys stay on their node; only CSRs are sent to the CA."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,25 +22,23 @@ from appliance.storage.secret_files import read_file, read_guarded
 
 _FILE = click.Path(path_type=Path)
 _SOON_DAYS = 30
-_authority = click.option(
-    "--ca", "folder", type=_FILE, required=True, help="The authority's folder, with ca.pem and ca.key."
-)
+_authority = click.option("--ca", "folder", type=_FILE, required=True, help="CA directory, with ca.pem and ca.key.")
 
 
 @click.group()
 def pki() -> None:
-    """Certificates: create an authority, issue, renew, revoke, show."""
+    """Manage the CA and node certificates."""
 
 
 @pki.command()
 @config_option
 def show(file: Path) -> None:
-    """Show whose certificates a node has, and until when they are valid."""
+    """Show the node's certificate and trusted CAs, with their expiry dates."""
     config = load(file)
     trust, known = TrustStore.read(config.identity.ca), config.state / "trust.pem"
     revoked = (trust.merged(TrustStore.read(known)) if known.exists() else trust).revoked
     for authority in trust.authorities:
-        click.echo(f"authority of {shown(cluster_of(authority))}: {_validity(authority)}, {config.identity.ca}")
+        click.echo(f"CA of {shown(cluster_of(authority))}: {_validity(authority)}, {config.identity.ca}")
     certificate = read_certificate(config.identity.certificate)
     validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _validity(certificate)
     click.echo(f"{node_name_of(certificate)}: {validity}, {config.identity.certificate}")
@@ -49,9 +47,9 @@ def show(file: Path) -> None:
 @pki.command()
 @click.argument("cluster")
 @click.argument("folder", metavar="DIR", type=_FILE)
-@click.option("--after", type=_FILE, help="The ca.pem of the authority whose place it takes. No node has to stop.")
+@click.option("--after", type=_FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
 def create(cluster: str, folder: Path, after: Path | None) -> None:
-    """Create the authority of CLUSTER in DIR (ca.pem, ca.key). Keep ca.key off the nodes."""
+    """Create a CA for CLUSTER in DIR (ca.pem, ca.key). Keep ca.key off the nodes."""
     key, certificate, both = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
     _refuse_existing(key, certificate, both)
     authority = Authority.create(cluster)
@@ -59,15 +57,15 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
     _make_folder(folder)
     write_atomically(key, key_pem(authority.key), 0o600)
     write_atomically(certificate, trust.pem, 0o644)
-    click.echo(f"{key}: stays here, and is backed up")
+    click.echo(f"{key}: keep it here and back it up")
     if former is None:
-        click.echo(f"{certificate}: goes to every node")
+        click.echo(f"{certificate}: copy it to every node")
         return
     write_atomically(both, trust.pem + former.pem, 0o644)
     click.echo(
-        f"{both}: goes to every node, in the place of its ca.pem\n"
-        "then renew each node's certificate, with the new authority\n"
-        f"{certificate}: goes to every node at last, in the place of its ca.pem"
+        f"{both}: copy it to every node, replacing ca.pem\n"
+        "then renew each node's certificate with the new CA\n"
+        f"{certificate}: finally copy it to every node, replacing ca.pem"
     )
 
 
@@ -75,7 +73,7 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
 @click.argument("node")
 @click.argument("folder", metavar="DIR", type=_FILE)
 def csr(node: str, folder: Path) -> None:
-    """Make a key for NODE in DIR (node.key), and the request to have its certificate issued (node.csr)."""
+    """Generate a private key (node.key) and a certificate signing request (node.csr) for NODE in DIR."""
     key, request = folder / "node.key", folder / "node.csr"
     _refuse_existing(key, request)
     private = new_key()
@@ -83,17 +81,17 @@ def csr(node: str, folder: Path) -> None:
     _make_folder(folder)
     write_atomically(key, key_pem(private), 0o600)
     write_atomically(request, content, 0o644)
-    click.echo(f"{request}: have it issued with: p2pfl-node pki issue --ca CA_DIR {request}\n{key}: stays here")
+    click.echo(f"{request}: have the CA sign it: p2pfl-node pki issue --ca CA_DIR {request}\n{key}: keep it here")
 
 
 @pki.command()
 @_authority
-@click.option("--host", default="", help="The node's IP address, to be in the certificate too.")
-@click.option("--out", type=_FILE, help="The certificate's file; node.pem beside the request by default.")
-@click.option("--renew", is_flag=True, help="The node has a valid certificate, and this one takes its place.")
+@click.option("--host", default="", help="The node's IP address, to include in the certificate.")
+@click.option("--out", type=_FILE, help="Output file.  [default: REQUEST with the suffix .pem]")
+@click.option("--renew", is_flag=True, help="Issue it even though the node already has a valid certificate.")
 @click.argument("request", type=_FILE)
 def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bool) -> None:
-    """Issue the certificate that REQUEST asks for."""
+    """Issue a certificate for the signing request in REQUEST."""
     out = out or request.with_suffix(".pem")
     _refuse_existing(out)
     registry = CaStore.open(folder)
@@ -101,8 +99,8 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     name = node_name_of(certificate) or ""
     if not renew and registry.in_force(name, datetime.now(UTC)):
         raise OperatorError(
-            f"{request}: {name} has a valid certificate, and whoever gets another one can pose as {name}; "
-            f"if this request is from {name} itself, add --renew"
+            f"{request}: {name} has a valid certificate, and the holder of another one could impersonate {name}; "
+            f"if this request really comes from {name}, add --renew"
         )
     registry.record(certificate)
     write_atomically(out, certificate_pem(certificate), 0o644)
@@ -112,11 +110,11 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
 @pki.command(name="list")
 @_authority
 def list_(folder: Path) -> None:
-    """List the certificates that the authority issued, and which of them are revoked."""
+    """List the certificates that the CA has issued, and their status."""
     registry = CaStore.open(folder)
     revoked = registry.revoked
     click.echo(
-        f"authority of {shown(cluster_of(registry.authority.certificate))}: {_validity(registry.authority.certificate)}"
+        f"CA of {shown(cluster_of(registry.authority.certificate))}: {_validity(registry.authority.certificate)}"
     )
     for certificate in registry.issued():
         state = "REVOKED" if certificate.serial_number in revoked.serials else _validity(certificate)
@@ -127,7 +125,7 @@ def list_(folder: Path) -> None:
 @_authority
 @click.argument("what", metavar="NODE_OR_FILE", nargs=-1, required=True)
 def revoke(folder: Path, what: tuple[str, ...]) -> None:
-    """Revoke the certificates of a node, or the one in a file. Then distribute the list."""
+    """Revoke all certificates of a node, or the certificate in a file. Distribute the CRL afterwards."""
     registry = CaStore.open(folder)
     for each in what:
         fresh = registry.revoke(each)
@@ -136,31 +134,31 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
         if not fresh:
             click.echo(f"{each}: was revoked already")
     path = folder / "revoked.pem"
-    click.echo(f"{path}: give it to any one node: p2pfl-node pki distribute {path}")
+    click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
 
 
 @pki.command()
 @config_option
 @click.argument("revoked", type=_FILE)
 def distribute(file: Path, revoked: Path) -> None:
-    """Give the running node the authority's newest list (revoked.pem); it tells all others, and they act on it."""
+    """Load the CA's latest CRL (revoked.pem) into the running node, which forwards it to all other nodes."""
     NodeApi(load(file).state).revoke(read_file(revoked))
-    click.echo("the list is in force here, and on its way to the other nodes; those that are down get it later")
+    click.echo("the CRL is active here and is being sent to the other nodes; nodes that are down receive it later")
 
 
 @pki.command()
 @config_option
 def renew(file: Path) -> None:
-    """Make a new key and request beside this node's present ones; both stay in use until ``pki install``."""
+    """Generate a new key and signing request. The current key and certificate stay in use until pki install."""
     config = load(file)
     key, request = _new_key_path(config.identity.private_key), config.identity.certificate.with_suffix(".csr")
-    # An old request from ``pki csr`` may be overwritten: without its key, it is useless.
+    # An old CSR from ``pki csr`` may be overwritten: it is useless without its key.
     _refuse_existing(key)
     private = new_key()
     write_atomically(key, key_pem(private), 0o600)
     write_atomically(request, request_pem(config.node, private), 0o644)
     click.echo(
-        f"{request}: have it issued: p2pfl-node pki issue --renew --ca CA_DIR --out new.pem {request.name}\n"
+        f"{request}: have the CA sign it: p2pfl-node pki issue --renew --ca CA_DIR --out new.pem {request.name}\n"
         f"then: p2pfl-node pki install --config {file} new.pem"
     )
 
@@ -169,20 +167,20 @@ def renew(file: Path) -> None:
 @config_option
 @click.argument("certificate", type=_FILE)
 def install(file: Path, certificate: Path) -> None:
-    """Put the renewed CERTIFICATE and its key in the place of the present ones. The running node notices by itself."""
+    """Install the renewed CERTIFICATE and its key. The running node reloads them automatically."""
     config = load(file)
     key = _new_key_path(config.identity.private_key)
     fresh, content = read_certificate(certificate), read_guarded(key)
     try:
         belongs = load_pem_private_key(content, None).public_key() == fresh.public_key()
     except MALFORMED:
-        raise OperatorError(f"{key}: is not a private key; make a new one: p2pfl-node pki renew") from None
+        raise OperatorError(f"{key}: is not a private key; generate a new one: p2pfl-node pki renew") from None
     if (
         not belongs
         or node_name_of(fresh) != config.node
         or TrustStore.read(config.identity.ca).issuer_of(fresh) is None
     ):
-        raise OperatorError(f"{certificate}: is not the answer to this node's request; nothing was changed")
+        raise OperatorError(f"{certificate}: does not match this node's signing request or CA; nothing was changed")
     write_atomically(config.identity.private_key, content, 0o600)
     write_atomically(config.identity.certificate, certificate_pem(fresh), 0o644)
     key.unlink()
@@ -205,11 +203,11 @@ def _validity(certificate: x509.Certificate) -> str:
 def _refuse_existing(*files: Path) -> None:
     for file in files:
         if file.exists():
-            raise OperatorError(f"{file}: exists already and is never overwritten; move it away first")
+            raise OperatorError(f"{file}: already exists and is never overwritten; move it away first")
 
 
 def _make_folder(folder: Path) -> None:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"{folder}: can't be made ({error.strerror})") from None
+        raise OperatorError(f"{folder}: cannot be created ({error.strerror})") from None

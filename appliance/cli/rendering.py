@@ -1,4 +1,4 @@
-"""Tables and coloured text: as wide as the terminal, or for programs, with one line for each row."""
+"""Rich output. Tables wrap to the terminal width; when output is piped, each row stays on one line."""
 
 import sys
 from collections.abc import Iterable
@@ -15,12 +15,12 @@ _ENDLESS = 1_000_000
 
 
 def is_read_by_people() -> bool:
-    """Tell whether standard output is a terminal."""
+    """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
 class _Console(Console):
-    """Makes control codes in texts visible, because a text may quote another site or a file."""
+    """A console that escapes control characters, because text may come from another site or from a file."""
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         if isinstance(renderable, Text) and (plain := _plain(renderable.plain)) != renderable.plain:
@@ -38,7 +38,7 @@ def console() -> Console:
 
 
 def table(*headings: str, right: tuple[str, ...] = ()) -> Table:
-    """Return an empty table; ``right``: the headings of the columns that are aligned right."""
+    """Return an empty table. ``right`` lists the headings of the right-aligned columns."""
     found = Table(box=SIMPLE_HEAD, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     for heading in headings:
         found.add_column(heading, justify="right" if heading in right else "left", overflow="fold")

@@ -1,4 +1,4 @@
-"""``p2pfl-node run``: the daemon, in the foreground."""
+"""``p2pfl-node run`` and ``reload``: run the node in the foreground, and reload its configuration."""
 
 import asyncio
 import contextlib
@@ -23,14 +23,17 @@ from appliance.systemd.journal import JournalHandler
 _M_ARENA_MAX = -8  # malloc.h
 
 
-@click.command(short_help="Run the node, in the foreground.")
+@click.command(short_help="Run the node in the foreground.")
 @config_option
 @click.option(
-    "--all", "folder", type=click.Path(path_type=Path), help="Run all nodes of this folder, which init made, here."
+    "--all", "folder", type=click.Path(path_type=Path), help="Run all nodes in this directory, created by init."
 )
-@click.option("--trainer/--no-trainer", "with_trainer", default=True, help="Start the trainer too, which has the data.")
+@click.option("--trainer/--no-trainer", "with_trainer", default=True, help="Also start the trainer process.")
 def run(file: Path, folder: Path | None, *, with_trainer: bool) -> None:
-    """Run the node in the foreground until SIGTERM or Ctrl-C; a second one ends it at once. SIGHUP: as reload."""
+    """Run the node in the foreground until SIGTERM or Ctrl-C.
+
+    A second signal exits immediately. SIGHUP reloads the configuration.
+    """
     if folder is not None:
         _run_all(folder, with_trainer=with_trainer)
         return
@@ -41,24 +44,24 @@ def run(file: Path, folder: Path | None, *, with_trainer: bool) -> None:
     asyncio.run(_run(file, journal, trainer))
 
 
-@click.command(short_help="Have the node read its configuration again.")
+@click.command(short_help="Reload the node's configuration.")
 @config_option
 def reload(file: Path) -> None:
-    """Have the running node read its configuration file again, and say what that changes."""
+    """Make the running node reload its configuration file, and print the changes."""
     found = NodeApi(load(file).state).reload()
     for change in found.applied:
         click.echo(change)
     for key in found.at_restart:
-        click.echo(f"{key}: takes effect when the node starts again", err=True)
+        click.echo(f"{key}: takes effect after a restart", err=True)
     if not found.applied and not found.at_restart:
         click.echo("nothing has changed")
 
 
 def _run_all(folder: Path, *, with_trainer: bool) -> None:
-    """Run each node in its own process. End all of them cleanly when this process is told to end."""
+    """Run each node in its own process, and shut them all down cleanly when this process is interrupted."""
     files = sorted(folder.glob("*/node.toml"))
     if not files:
-        raise OperatorError(f"{folder}: no folder in it has a node.toml; p2pfl-node init makes such a folder")
+        raise OperatorError(f"{folder}: no subdirectory has a node.toml; create a cluster with p2pfl-node init")
     running = LocalCluster.running(files, in_terminal=True) if with_trainer else _nodes_alone(files)
     with interruptible(), running as cluster:
         try:
@@ -66,12 +69,12 @@ def _run_all(folder: Path, *, with_trainer: bool) -> None:
         except KeyboardInterrupt:
             codes = cluster.stop()
     if wrong := [name for name, code in codes.items() if code != 0]:
-        raise OperatorError(f"{listed(wrong)} did not end cleanly; the lines above say why")
+        raise OperatorError(f"{listed(wrong)} did not exit cleanly; see the log above")
 
 
 @contextlib.contextmanager
 def _nodes_alone(files: Sequence[Path]) -> Iterator[LocalCluster]:
-    """Start a node for each configuration file, without a trainer. End all nodes with the context."""
+    """Start one node per configuration file, without trainers. Kill all nodes on exit."""
     cluster = LocalCluster([NodeProcess.of(file) for file in files])
     try:
         for node in cluster.nodes:
@@ -83,7 +86,7 @@ def _nodes_alone(files: Sequence[Path]) -> Iterator[LocalCluster]:
 
 
 async def _run(file: Path, journal: JournalHandler | None, trainer: Sequence[str]) -> None:
-    from appliance.node.preflight import check_cryptography  # noqa: PLC0415 - takes a moment to load
+    from appliance.node.preflight import check_cryptography  # noqa: PLC0415 - slow import
     from appliance.node.wiring import run as run_node  # noqa: PLC0415 - as above
 
     for warning in check_cryptography(load(file)):
@@ -99,12 +102,12 @@ async def _run(file: Path, journal: JournalHandler | None, trainer: Sequence[str
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal, number)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node can handle it
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node installs its own handler
     await run_node(load(file), stop, reread=lambda: load(file), journal=journal, trainer=trainer)
 
 
 def _keep_memory_together() -> None:
-    """Let all threads share two of glibc's memory arenas. With an arena each, freed models would waste 15 MB."""
+    """Limit glibc to two malloc arenas. With one arena per thread, freed models would waste 15 MB."""
     library = ctypes.CDLL(None)
     if hasattr(library, "mallopt"):
         library.mallopt(_M_ARENA_MAX, 2)

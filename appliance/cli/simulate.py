@@ -1,4 +1,4 @@
-"""``p2pfl-node simulate``: shows what a study would learn, before anybody opens a firewall."""
+"""``p2pfl-node simulate``: trains a study on simulated sites, without nodes or a network."""
 
 import contextlib
 import tempfile
@@ -30,16 +30,16 @@ ROUNDS = 10
 
 
 class _Several(click.Option):
-    """An option that may be given several times, with a single value as default."""
+    """A repeatable option whose default is declared as a single value."""
 
     def get_default(self, ctx: click.Context, call: bool = True) -> Any:
-        """Return the default as if it had been given once."""
+        """Return the default wrapped in a list."""
         return [super().get_default(ctx, call)]
 
 
-@click.command(short_help="Try a study on many simulated sites of this machine.")
+@click.command(short_help="Simulate a study with many sites on this machine.")
 @click.argument("study_file", metavar="STUDY", type=click.Path(path_type=Path))
-@click.option("--sites", type=click.IntRange(min=1), default=10, show_default=True, help="How many.")
+@click.option("--sites", type=click.IntRange(min=1), default=10, show_default=True, help="Number of sites.")
 @click.option(
     "--data",
     cls=_Several,
@@ -47,23 +47,23 @@ class _Several(click.Option):
     default="digits",
     show_default=True,
     multiple=True,
-    help="What the sites share out. Several tables are those of one site each.",
+    help="Data to partition among the sites. Repeat it with tables to give each site its own.",
 )
 @click.option(
     "--alpha",
     type=click.FloatRange(min=0, min_open=True),
-    help="Skew the sites' labels: the smaller, the more (Dirichlet). Without it they are even.",
+    help="Split the data non-IID, with Dirichlet(alpha) label skew; smaller is more skewed.  [default: IID]",
 )
-@click.option("--rounds", type=click.IntRange(min=1), help=f"How many.  [default: the study's, or {ROUNDS}]")
+@click.option("--rounds", type=click.IntRange(min=1), help=f"Number of rounds.  [default: the study's, or {ROUNDS}]")
 @click.option(
     "--strategy",
     "strategies",
     type=click.Choice(get_args(StrategyName)),
     multiple=True,
-    help="Instead of the study's; repeat it to compare several.",
+    help="Override the study's aggregation strategy; repeat to compare several.",
 )
-@click.option("--plots", type=click.Path(path_type=Path), help="Draw the curves, PNG and SVG, into this folder.")
-@click.option("--code", type=click.Path(path_type=Path), help="Where the module of the study's task lies.")
+@click.option("--plots", type=click.Path(path_type=Path), help="Write learning curves (PNG, SVG) to this directory.")
+@click.option("--code", type=click.Path(path_type=Path), help="Directory that contains the task's module.")
 def simulate(
     *,
     study_file: Path,
@@ -75,15 +75,15 @@ def simulate(
     plots: Path | None,
     code: Path | None,
 ) -> None:
-    """Train STUDY on simulated sites of this machine, and show how good it gets.
+    """Train STUDY on simulated sites on this machine, and print the validation metric per round.
 
-    Task, training and strategies are the real ones. There are no nodes and no network.
+    The simulation uses the real task, training and aggregation code, but no nodes and no network.
     """
     if plots is not None and not are_possible():
         raise OperatorError("--plots needs matplotlib: pip install matplotlib")
     study = load_study(study_file)
     if study.only_judges and not rounds:
-        raise OperatorError("rounds.last is 0, so nothing is trained: start the study, or simulate some --rounds")
+        raise OperatorError("rounds.last is 0, so this study only evaluates: start it, or pass --rounds to train")
     rounds, sites = rounds or study.rounds.last or ROUNDS, len(data) if len(data) > 1 else sites
     study = msgspec.structs.replace(study, rounds=msgspec.structs.replace(study.rounds, last=rounds))
     chosen = {name: _aggregation(study, name, sites) for name in strategies or (study.aggregation.strategy,)}
@@ -92,16 +92,16 @@ def simulate(
             name: list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
             for name, aggregation in chosen.items()
         }
-        # Sites that share one source hold out rows from all of it, so their gains say nothing about real sites.
+        # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()
     measure = judged_by(next(iter(curves.values()))[-1], study.rounds.measure)
     quantity = measure.name.replace("_", " ")
-    click.echo(f"{study.name} on {sites} sites: {quantity} on all held-out rows")
+    click.echo(f"{study.name} on {sites} sites: {quantity} on all validation samples")
     console().print(_table(curves, measure))
     for text in simulation.went_back:
-        click.echo(f"Went back {text}")
+        click.echo(f"Rolled back {text}")
     if gains:
-        click.echo(f"\nWhat joining is worth to each site: {quantity} on the rows that it holds out")
+        click.echo(f"\nBenefit of federation per site: {quantity} on its own validation set")
         console().print(_gains(_names(data), gains, measure))
     if plots is not None:
         _draw(study, sites, curves, plots, measure)
@@ -110,20 +110,20 @@ def simulate(
 def _aggregation(study: Study, strategy: StrategyName, sites: int) -> Aggregation:
     found = msgspec.structs.replace(study.aggregation, strategy=strategy)
     if found.least_updates > sites:
-        raise OperatorError(f"{strategy} needs {found.least_updates} sites to bear {found.attackers} that lie")
+        raise OperatorError(f"{strategy} needs {found.least_updates} sites to tolerate {found.attackers} Byzantine")
     return found
 
 
 @contextlib.contextmanager
 def _learning(study: Study, shards: Sequence[Data], code: Path | None) -> Iterator[tuple[Simulation, Progress]]:
-    """Read the data; yield the simulation and a progress display. Prepared data is removed afterwards."""
+    """Load the data and yield the simulation with a progress bar. The data cache is deleted on exit."""
     columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
     people = Console(stderr=True)
     with (
         tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache,
         Progress(*columns, console=people, transient=True, disable=not people.is_terminal) as progress,
     ):
-        reading = progress.add_task("reading the data", total=None)
+        reading = progress.add_task("loading data", total=None)
         simulation = Simulation(study, shards, Path(cache), code)
         progress.remove_task(reading)
         yield simulation, progress
@@ -137,12 +137,12 @@ def _table(curves: Mapping[StrategyName, Sequence[Metrics]], measure: MetricSpec
 
 
 def _shards(data: Sequence[tuple[str, Path | None]], sites: int, alpha: float | None) -> list[Data]:
-    """Return each site's data."""
+    """Return the data configuration of each site."""
     if len(data) == 1:
         source = cast(Literal["digits", "mnist", "table"], data[0][0])
         return [Data(source, data[0][1], shard=number, shards=sites, alpha=alpha) for number in range(sites)]
     if alpha is not None or any(source != "table" for source, _ in data):
-        raise OperatorError("only tables can be those of one site each, and then --alpha has no effect: leave it out")
+        raise OperatorError("--data can be repeated only with tables (one per site), and not together with --alpha")
     return [Data("table", path) for _, path in data]
 
 
@@ -152,7 +152,7 @@ def _names(data: Sequence[tuple[str, Path | None]]) -> list[str]:
 
 
 def _gains(names: Sequence[str], gains: Sequence[tuple[Gain, int]], measure: MetricSpec) -> Table:
-    numbers = ("rows", "alone", "together", "with its own part", "loss saved")
+    numbers = ("samples", "local only", "global", "personalized", "loss reduction")
     found = table("site", *numbers, right=numbers)
     for name, (gain, rows) in zip(names, gains, strict=True):
         reached = ["" if each is None else _figure(measure, each) for each in (gain.alone, gain.together, gain.own)]
@@ -167,7 +167,7 @@ def _figure(measure: MetricSpec, metrics: Metrics) -> str:
 
 
 def _line(name: str, curve: Sequence[Metrics], measure: MetricSpec) -> Line:
-    """Return a strategy's line for a chart, without the rounds that lack this metric."""
+    """Return a strategy's chart series, skipping rounds that lack this metric."""
     values = {number: value for number, metrics in enumerate(curve) if (value := measure.value_of(metrics)) is not None}
     return Line(name, list(values), list(values.values()))
 

@@ -27,12 +27,12 @@ MOST_FINISHED = 3
 RESIGN_WITHIN_S = 15.0
 
 
-@click.command(short_help="Show what the node does and waits for.")
+@click.command(short_help="Show the status of the node and the cluster.")
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/status.")
-@click.option("--watch", is_flag=True, help="Show it again each second until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 def status(file: Path, *, as_json: bool, watch: bool) -> None:
-    """Show what the node does, and what it waits for. Exit 0 if it follows or leads, 3 if there is no leader."""
+    """Show the status of the node and the cluster. Exits with 0 if there is a leader, and 3 if there is none."""
     api = NodeApi(load(file).state)
     if as_json:
         content = api.get("/v1/status")
@@ -47,7 +47,7 @@ def status(file: Path, *, as_json: bool, watch: bool) -> None:
 
 
 def _watch(api: NodeApi) -> None:
-    """Show the status every second: on a terminal in the same place, otherwise one below the other."""
+    """Print the status every second: updated in place on a terminal, appended otherwise."""
     out = console()
     with Live(console=out, auto_refresh=False) if is_read_by_people() else contextlib.nullcontext() as live:
         while True:
@@ -67,18 +67,18 @@ def _render_or_say(api: NodeApi) -> RenderableType:
 
 
 def render(state: Status, *, brief: bool = False) -> RenderableType:
-    """Return a status for a terminal with 80 columns. It shows the same as the console, in the same words.
+    """Render a status for an 80-column terminal, with the same content and wording as the web console.
 
     Args:
-        brief: leave out the node's internals, so that five nodes and a problem fit into 24 lines.
+        brief: omit internal details, so that five nodes and one problem fit in 24 lines.
     """
-    # ``Text``, because words from a peer or the system are not markup.
-    who = "Nobody leads." if state.leader is None else f"{state.leader} leads."
-    who = who if state.is_member else f"{state.node} is outside."
+    # Use ``Text`` so that strings from a peer or the OS are not interpreted as markup.
+    who = "No leader." if state.leader is None else f"{state.leader} is the leader."
+    who = who if state.is_member else f"{state.node} is not a member."
     style = "bold red" if state.problems else "bold" if state.leader is None else "bold green"
     head = Text.assemble((who, "bold"), " ", (state.verdict, style))
     where = f"{state.node} of {state.cluster}"
-    seen = Text(f"For {duration(state.leader_since_s)}, in term {state.term}. As {where} sees it.", style="dim")
+    seen = Text(f"For {duration(state.leader_since_s)}, in term {state.term}. Reported by {where}.", style="dim")
     counts = Text("   ").join(
         Text(f"{count} {name}", style="bold red" if count else "") for name, count in state.must_be_zero.items()
     )
@@ -107,7 +107,7 @@ def _nodes(state: Status) -> Table:
 
 
 def _studies(state: Status) -> Iterator[RenderableType]:
-    """Yield the studies that still have to train, and the last finished ones; nothing if the only study trains."""
+    """Yield a table of unfinished and recently finished studies, or nothing if the only study is training."""
     if [study.state for study in state.studies] in ([], ["training"]):
         return
     over = [study for study in state.studies if study.state == "finished"]
@@ -116,7 +116,7 @@ def _studies(state: Status) -> Iterator[RenderableType]:
         found.add_row(Text(study.name), Text("; ".join(filter(None, (study.text, study.approvals, _result(study))))))
     yield found
     if len(over) > MOST_FINISHED:
-        yield Text(f"{len(over) - MOST_FINISHED} more finished before: p2pfl-node study list", style="dim")
+        yield Text(f"{len(over) - MOST_FINISHED} more finished: p2pfl-node study list", style="dim")
     yield ""
 
 
@@ -126,7 +126,7 @@ def _result(study: StudyView) -> str:
 
 
 def _in_short(studies: list[StudyView]) -> str:
-    """Return a text such as "1 training, 2 waiting, 5 finished"."""
+    """Count studies by state, e.g. "1 training, 2 waiting, 5 finished"."""
     counts = Counter(study.state for study in studies)
     return ", ".join(f"{count} {state}" for state, count in counts.most_common())
 
@@ -137,18 +137,18 @@ def _facts(state: Status, *, brief: bool) -> Table:
     found.add_column(overflow="fold")
     model = state.model
     if model is None:
-        found.add_row("last model", "none is committed yet")
+        found.add_row("latest model", "none committed yet")
     else:
         of = f" of {state.study}" if len(state.studies) > 1 else ""
-        found.add_row("last model", f"{duration(model.committed_s)} ago, version {model.version}{of}")
+        found.add_row("latest model", f"{duration(model.committed_s)} ago, version {model.version}{of}")
         if not brief:
             found.add_row("", model.digest.removeprefix("sha256:"))
     if state.quality is not None:
         found.add_row(state.quality.name.lower(), f"{state.quality.value}; {state.quality.detail}")
         if state.quality.here:
             found.add_row("", state.quality.here.partition(";")[0] if brief else state.quality.here)
-    found.add_row("getting better", Text(state.trend))
-    found.add_row("now", Text(state.underway))
+    found.add_row("trend", Text(state.trend))
+    found.add_row("activity", Text(state.underway))
     for wait in () if brief else state.waiting:
         bound = "" if wait.until_s is None else f", {duration(wait.until_s)} left"
         found.add_row("", Text(f"{wait.who}: {wait.reason} (for {duration(wait.since_s)}{bound})", style="dim"))
@@ -158,14 +158,14 @@ def _facts(state: Status, *, brief: bool) -> Table:
     if len(set(versions.values())) > 1:
         found.add_row("versions", ", ".join(f"{name} runs {version}" for name, version in versions.items()))
     for number, text in enumerate(state.outlook[:1] if brief else state.outlook):
-        found.add_row("" if number else "breaks next", Text(text))
+        found.add_row("" if number else "resilience", Text(text))
     return found
 
 
-@click.command(short_help="Ask the leader to hand over now.")
+@click.command(short_help="Transfer leadership to another node.")
 @config_option
 def resign(file: Path) -> None:
-    """Ask the leader to hand over now, and wait until another node leads."""
+    """Ask the leader to step down, and wait until another node is elected."""
     api = NodeApi(load(file).state)
     before = api.status()
     api.resign()
@@ -173,9 +173,9 @@ def resign(file: Path) -> None:
     while time.monotonic() < end:
         now = api.status()
         if now.leader is not None and now.term > before.term:
-            click.echo(f"{before.leader} handed over to {now.leader} (term {now.term})")
+            click.echo(f"leadership transferred from {before.leader} to {now.leader} (term {now.term})")
             return
         time.sleep(REFRESH_S / 10)
     raise OperatorError(
-        f"no other leader within {RESIGN_WITHIN_S:.0f} s; see p2pfl-node status, and ask on {before.leader} itself"
+        f"no new leader within {RESIGN_WITHIN_S:.0f} s; check p2pfl-node status, and retry on {before.leader} itself"
     )

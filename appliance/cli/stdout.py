@@ -1,4 +1,4 @@
-"""Standard output of all commands. If it can't be written, the command fails with a sentence, not a stack trace."""
+"""Wraps standard output so that a write error produces a one-line error message instead of a traceback."""
 
 import io
 import os
@@ -10,7 +10,7 @@ import click
 
 
 class _Answer(io.RawIOBase):
-    """Standard output. A failed write ends the command, and drops everything that the command still writes."""
+    """Raw standard output. A failed write aborts the command, and all later writes are discarded."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -32,15 +32,15 @@ class _Answer(io.RawIOBase):
             return os.write(self._descriptor, content)
         except BrokenPipeError:
             self._is_lost = True
-            # Without a message, as in other programs: ``head`` has read enough.
+            # Exit silently, like other Unix tools, when a reader such as ``head`` closes the pipe.
             raise SystemExit(128 + signal.SIGPIPE) from None
         except OSError as error:
             self._is_lost = True
-            raise click.ClickException(f"the answer can't be written ({error.strerror})") from None
+            raise click.ClickException(f"cannot write to standard output ({error.strerror})") from None
 
 
 def check_what_is_written() -> None:
-    """Send this process's standard output through ``_Answer``, unless a test or another program has replaced it."""
+    """Route standard output through ``_CheckedStdout``, unless a test or a host program has replaced it."""
     out = sys.stdout
     if not isinstance(out, io.TextIOWrapper) or out is not sys.__stdout__:
         return
@@ -48,6 +48,6 @@ def check_what_is_written() -> None:
     sys.stdout = io.TextIOWrapper(
         io.BufferedWriter(_Answer(out.fileno())),
         encoding=out.encoding,
-        errors="backslashreplace",  # if the encoding lacks a letter, the rest is still shown
+        errors="backslashreplace",  # escape characters that the encoding lacks instead of failing
         line_buffering=out.line_buffering or out.write_through,
     )

@@ -1,4 +1,4 @@
-"""``p2pfl-node trainer``: the process that has the data."""
+"""``p2pfl-node trainer``: runs the process that reads this site's data and trains on it."""
 
 import functools
 import os
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from appliance.trainer.session import Session
 
 NICENESS = 5
-"""Training, and the import of PyTorch, must not delay heartbeats."""
+"""Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
 
 
-@click.command(short_help="Run the trainer alone; run starts one by itself.")
+@click.command(short_help="Run only the trainer (run starts one by default).")
 @click.option(
     "--config",
     "files",
@@ -32,18 +32,21 @@ NICENESS = 5
     envvar="P2PFL_CONFIG",
     show_envvar=True,
     multiple=True,
-    help="The node's configuration; several for several nodes of this machine.",
+    help="Node configuration file; repeat to serve several nodes on this machine.",
 )
 @click.option(
-    "--folder", type=click.Path(path_type=Path), help="Where it keeps its files; by default in the node's state."
+    "--folder", type=click.Path(path_type=Path), help="State directory.  [default: inside the node's state directory]"
 )
-@click.option("--parent", type=int, hidden=True, help="The process to end with.")
+@click.option("--parent", type=int, hidden=True, help="Exit when the process with this PID exits.")
 def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> None:
-    """Train for this machine's node until SIGTERM or Ctrl-C: reads the data, and needs no network and no keys."""
+    """Run the trainer for this machine's node until SIGTERM or Ctrl-C.
+
+    The trainer reads the data. It needs neither network access nor keys.
+    """
     os.nice(NICENESS)
     configs = [load(file) for file in files]
     log_setup.set_up(configs[0].node, configs[0].logging.level)
-    from appliance.trainer.supervisor import Supervised, Supervisor, end_with  # noqa: PLC0415 - loads PyTorch
+    from appliance.trainer.supervisor import Supervised, Supervisor, end_with  # noqa: PLC0415 - imports PyTorch
 
     if parent is not None:
         end_with(parent)
@@ -61,7 +64,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
 
 
 def _session(config: Config, folder: Path, study: Study) -> "Session":
-    from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - loads PyTorch, a second
+    from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.session import Session, trainer_for  # noqa: PLC0415 - as above
 
     log_setup.set_up(config.node, config.logging.level)

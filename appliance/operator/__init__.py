@@ -1,1 +1,1 @@
-"""The local operator API: status, lineage, elections, metrics."""
+"""The operator API: status, diagnostics, administration, Prometheus metrics and the web console."""

@@ -1,4 +1,4 @@
-"""The routes that need permission: all that change something, and the models' bytes. The log says who used them."""
+"""Privileged routes: all state changes, and model and evidence downloads. Each call is logged with its user."""
 
 import asyncio
 import contextlib
@@ -28,14 +28,14 @@ from appliance.protocol.requests import (
 )
 
 LONG = 128 * 1024
-"""The most bytes of a revocation list or a study. Other requests are short."""
+"""Maximum body size in bytes for a CRL or a study. Other requests, except model uploads, are small."""
 LARGEST_MODEL = 2**34
 
 log = logging.getLogger(__name__)
 
 
 def acting(subject: BackendSlot) -> list[web.RouteDef]:
-    """Return the routes that need permission."""
+    """Return the privileged routes."""
 
     async def model(request: web.Request) -> web.Response:
         try:
@@ -43,7 +43,7 @@ def acting(subject: BackendSlot) -> list[web.RouteDef]:
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
         if found is None:
-            return web.Response(status=404, text="no global model is committed yet, or its bytes are not here yet\n")
+            return web.Response(status=404, text="no global model is committed, or this node has not received it yet\n")
         if request.headers.get("If-None-Match") == f'"{found[0]}"':
             return web.Response(status=304, headers={"ETag": f'"{found[0]}"'})
         return await _model(request, *found)
@@ -63,7 +63,7 @@ def acting(subject: BackendSlot) -> list[web.RouteDef]:
 
     async def keep_model(request: web.Request) -> web.Response:
         content = await request.clone(client_max_size=LARGEST_MODEL).read()
-        async with _logged(request, "gives a model for a new study"):
+        async with _logged(request, "uploads the initial model for a new study"):
             return web.Response(text=await subject.node.keep_model(content))
 
     async def start_study(request: web.Request) -> web.Response:
@@ -87,12 +87,12 @@ def acting(subject: BackendSlot) -> list[web.RouteDef]:
         return web.Response(status=202)
 
     async def reload(request: web.Request) -> web.Response:
-        async with _logged(request, "has the configuration read again"):
+        async with _logged(request, "reloads the configuration"):
             return as_json(msgspec.json.encode(subject.node.reload()))
 
     async def revoke(request: web.Request) -> web.Response:
         content = await request.clone(client_max_size=LONG).read()
-        async with _logged(request, "gives a revocation list"):
+        async with _logged(request, "uploads a CRL"):
             subject.node.revoke(content)
         return web.Response(status=202)
 
@@ -115,7 +115,7 @@ async def _model(request: web.Request, digest: Digest, content: bytes) -> web.Re
 
 
 def in_words(request: Request) -> str:
-    """Describe an operator's request in a few words, for the log."""
+    """Describe an operator request for the audit log."""
     match request:
         case StartStudy(study=study):
             words = f"starts the study {study.name}"
@@ -128,9 +128,9 @@ def in_words(request: Request) -> str:
         case AddMember(node, host):
             words = f"adds {node} ({host})"
         case RemoveMember(node, wanted):
-            words = f"removes {node}" if wanted else f"no longer wants to remove {node}"
+            words = f"removes {node}" if wanted else f"withdraws the request to remove {node}"
         case EnableBft():
-            words = "has the cluster withstand members that lie"
+            words = "enables Byzantine fault tolerance"
         case Finalize():
             words = "finalizes the upgrade"
         case _:
@@ -154,16 +154,16 @@ def _parsed(content: bytes, kind: Any, what: str) -> Any:
 
 @contextlib.asynccontextmanager
 async def _logged(request: web.Request, deed: str) -> AsyncIterator[None]:
-    """Log who does this before it happens. A refusal by the node is logged, too, and answered with status 409."""
+    """Log the caller and the action before it runs. If the node rejects it, log that too and respond with 409."""
     connection = request.get_extra_info("socket")
     try:
-        # In a thread, because looking up a user's name may hang if a directory server is down.
+        # Run in a thread: the user name lookup can block if a directory service such as LDAP is down.
         who = await asyncio.to_thread(caller, connection)
     except (AttributeError, OSError):
-        raise web.HTTPBadRequest(text="the client has left\n") from None
+        raise web.HTTPBadRequest(text="the client has disconnected\n") from None
     log.info("%s %s", who, deed, extra={"is_news": True})
     try:
         yield
     except OperatorError as error:
-        log.info("%s is refused that: %s", who, error, extra={"is_news": True})
+        log.info("request by %s rejected: %s", who, error, extra={"is_news": True})
         raise web.HTTPConflict(text=f"{error}\n") from None

@@ -1,4 +1,7 @@
-"""Who may operate a node: users who may open the Unix socket in its state folder, so root and the service's group."""
+"""Access control for the operator API.
+
+Access is granted by file permissions on the Unix socket in the state directory: to root and the service's group.
+"""
 
 import contextlib
 import grp
@@ -12,7 +15,7 @@ NAME = "operator.sock"
 
 
 def advice(folder: Path) -> str:
-    """Return what a user can do who has no permission for this folder."""
+    """Return advice for a user who lacks permission to access this directory."""
     with contextlib.suppress(OSError, KeyError):
         found = folder.stat()
         if found.st_gid != 0 and found.st_mode & stat.S_IXGRP:
@@ -21,7 +24,7 @@ def advice(folder: Path) -> str:
 
 
 def caller(connection: socket.socket) -> str:
-    """Return who is at the other end of a Unix socket, such as "alice (uid 1001)"; the kernel vouches for it."""
+    """Identify the peer of a Unix socket by its kernel-verified credentials, e.g. "alice (uid 1001)"."""
     _, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
     try:
         return f"{pwd.getpwuid(uid).pw_name} (uid {uid})"

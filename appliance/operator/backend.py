@@ -1,4 +1,4 @@
-"""The methods that the operator API needs from a node."""
+"""The interface between the operator API and the node, and the slot that holds the running node."""
 
 import contextlib
 from collections.abc import Iterator
@@ -13,25 +13,26 @@ from appliance.protocol.requests import Request
 
 
 class NodeBackend(Protocol):
-    """A node. Methods that may wait are coroutines."""
+    """The node operations that the operator API exposes. Methods that may block are coroutines."""
 
     def status(self) -> Status:
-        """Return the state of the node now."""
+        """Return the node's current status."""
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
-        """Return a study's models, oldest first; None: those of the study that trained last.
+        """Return a study's models, oldest first. The default is the most recently trained study.
 
-        ``newest``: how many of the newest models; 0: all. Raises OperatorError if there is no such study.
+        ``newest`` limits the result to that many recent models; 0 returns all. Raises OperatorError for an unknown
+        study.
         """
 
     def studies(self) -> list[StudyDetails]:
-        """Return all studies with all details, in the order of their turns."""
+        """Return the details of all studies, in scheduling order."""
 
     async def keep_model(self, content: bytes) -> Digest:
-        """Make a model durable on this node, for a study that will begin with it."""
+        """Durably store the initial model of a new study on this node."""
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
-        """Start a study in the whole cluster; ``initial``: the model with which it begins, if it names a file.
+        """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
 
         Raises OperatorError.
         """
@@ -40,38 +41,35 @@ class NodeBackend(Protocol):
         """Send a request to the leader. Raises OperatorError."""
 
     def history(self) -> list[EventView]:
-        """Return the recent events, the newest last."""
+        """Return recent events, oldest first."""
 
     def elections(self) -> bytes:
-        """Return the role changes that this node has seen, as a JSON array."""
+        """Return the role changes that this node has observed, as a JSON array."""
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
-        """Return the newest committed model that this node holds; None before the first."""
+        """Return the latest committed model stored on this node, or None if there is none."""
 
     async def model_of(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
-        """Return the committed model of a version or a digest. Raises OperatorError if it is not here."""
+        """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
 
     async def evidence(self, study: StudyName) -> bytes:
-        """Return the evidence of how a study's models came about, as JSON for an auditor. Raises OperatorError."""
+        """Return a study's audit evidence as JSON. Raises OperatorError."""
 
     def resign(self) -> str | None:
-        """Ask the leader to resign; return why the request can't be made, or None."""
+        """Ask the leader to resign. Return an error message if the request cannot be made, otherwise None."""
 
     def reload(self) -> ReloadedView:
-        """Read the configuration file again. Raises OperatorError, and then nothing has changed."""
+        """Reload the configuration file. Raises OperatorError, in which case nothing has changed."""
 
     def revoke(self, content: bytes) -> None:
-        """Use the authority's newest revocation list from now on. Raises OperatorError."""
+        """Install the CA's latest CRL. Raises OperatorError."""
 
     def members(self) -> MembersView:
-        """Return the members of the cluster, by the newest membership that this node knows to be committed."""
-
-
-# The node that the operator API answers for. While the disk is full, there is no node, and the API says so.
+        """Return the latest membership that this node knows to be committed."""
 
 
 class BackendSlot:
-    """The node that the API answers for, or why it does not run."""
+    """Holds the node that serves the API, or the reason why none is running (e.g. a full disk)."""
 
     def __init__(self) -> None:
         self._reason = "the node is starting"
@@ -79,14 +77,14 @@ class BackendSlot:
 
     @property
     def node(self) -> NodeBackend:
-        """The node. Raises HTTPServiceUnavailable with the reason while the node does not run."""
+        """The running node. Raises HTTPServiceUnavailable with the reason if there is none."""
         if self._node is None:
             raise web.HTTPServiceUnavailable(text=self._reason + "\n")
         return self._node
 
     @contextlib.contextmanager
     def answered_by(self, node: NodeBackend) -> Iterator[None]:
-        """Answer for this node as long as the context lasts."""
+        """Route requests to this node for the duration of the context."""
         self._node = node
         try:
             yield
@@ -94,5 +92,5 @@ class BackendSlot:
             self._node, self._reason = None, "the node is stopping"
 
     def tell(self, reason: str) -> None:
-        """Set the answer to all requests while there is no node."""
+        """Set the error message that all requests receive while no node is running."""
         self._reason = reason

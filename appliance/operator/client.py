@@ -1,4 +1,4 @@
-"""Talks to a node on this machine, through the Unix socket in its state folder."""
+"""Client for the operator API of a local node, over the Unix socket in its state directory."""
 
 import http.client
 import urllib.parse
@@ -17,9 +17,9 @@ from appliance.protocol.requests import Request
 
 TIMEOUT_S = 5.0
 LONG_S = 600.0
-"""The timeout for requests that wait for the whole cluster, or for this site's trainer."""
+"""Timeout for requests that wait for the cluster or for this site's trainer."""
 
-# Made on import, because msgspec crashes if two threads are the first to use a type.
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 _status = msgspec.json.Decoder(Status)
 _reloaded = msgspec.json.Decoder(ReloadedView)
 _members = msgspec.json.Decoder(MembersView)
@@ -29,22 +29,22 @@ _studies = msgspec.json.Decoder(list[StudyDetails])
 
 @dataclass(frozen=True, slots=True)
 class NodeApi:
-    """The operator API of the node with this state folder. Every method raises NodeGoneError if it does not answer."""
+    """Client for the node with this state directory. Every method raises NodeGoneError if the node does not respond."""
 
     state: Path
 
     def status(self) -> Status:
-        """Return ``/v1/status``, typed."""
+        """Fetch and decode ``/v1/status``."""
         content = self.get("/v1/status")
         try:
             return _status.decode(content)
         except msgspec.MsgspecError:
             raise OperatorError(
-                f"the node of {self.state} runs another version than this command: restart the node"
+                f"the node at {self.state} runs a different version than this command: restart the node"
             ) from None
 
     def get(self, path: str, within_s: float = TIMEOUT_S) -> bytes:
-        """Return the body of a GET."""
+        """Send a GET request and return the response body."""
         code, body = self._request("GET", path, within_s=within_s)
         if code == http.client.SERVICE_UNAVAILABLE:
             raise NodeGoneError(_refusal(code, body))
@@ -57,33 +57,33 @@ class NodeApi:
         self._ask("POST", "/v1/resign")
 
     def reload(self) -> ReloadedView:
-        """Have the node read its configuration file again. Raises OperatorError if the file can't be used."""
+        """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
         code, body = self._request("POST", "/v1/reload")
         if code != http.client.OK:
             raise OperatorError(_refusal(code, body))
         return _reloaded.decode(body)
 
     def members(self) -> MembersView:
-        """Return ``/v1/members``, typed."""
+        """Fetch and decode ``/v1/members``."""
         return _members.decode(self.get("/v1/members"))
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
-        """Return a study's models, oldest first; None: the models of the study that trained last."""
+        """Return a study's models, oldest first. The default is the most recently trained study."""
         return _lineage.decode(self.get(f"/v1/lineage{_of(study)}"))
 
     def studies(self) -> list[StudyDetails]:
-        """Return ``/v1/studies``, typed."""
+        """Fetch and decode ``/v1/studies``."""
         return _studies.decode(self.get("/v1/studies"))
 
     def study(self, name: StudyName) -> StudyDetails:
-        """Return the study of this name. Raises OperatorError if the node knows no such study."""
+        """Return a study by name. Raises OperatorError if the node does not know it."""
         for found in self.studies():
             if found.study.name == name:
                 return found
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
 
     def entry(self, version: Version, study: StudyName | None = None) -> LineageEntry:
-        """Return a version's entry in the lineage. Raises OperatorError if the study has no such version."""
+        """Return a version's lineage entry. Raises OperatorError if the study has no such version."""
         for found in self.lineage(study):
             if found.version == version:
                 return found
@@ -93,26 +93,26 @@ class NodeApi:
         """Return the safetensors bytes of a committed model. Raises OperatorError if they don't match its digest."""
         content = self.get(f"/v1/models/{entry.version}{_of(entry.study)}", LONG_S)
         if digest_of(content) != entry.digest:
-            raise OperatorError(f"what the node gave is not the model of version {entry.version}; see its log")
+            raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
         return content
 
     def evidence(self, study: StudyName) -> bytes:
-        """Return the evidence of how a study's models came about, for an auditor."""
+        """Return a study's audit evidence."""
         return self.get(f"/v1/evidence{_of(study)}", LONG_S)
 
     def start_study(self, study: Study, initial: bytes | None) -> None:
-        """Start a study in the whole cluster; ``initial``: the model with which it begins, if it names a file."""
+        """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
         query = ""
         if initial is not None:
             query = f"?initial={self._ask('POST', '/v1/models', initial, LONG_S).decode()}"
         self._ask("POST", f"/v1/studies{query}", msgspec.json.encode(study), LONG_S)
 
     def ask(self, request: Request) -> None:
-        """Send a request to the leader, through this node, and wait until it is done."""
+        """Send a request to the leader through this node, and wait for it to complete."""
         self._ask("POST", "/v1/requests", msgspec.json.encode(request), LONG_S)
 
     def revoke(self, content: bytes) -> None:
-        """Give the node a revocation list."""
+        """Upload a CRL to the node."""
         self._ask("POST", "/v1/revocations", content)
 
     def _ask(self, method: str, path: str, content: bytes | None = None, within_s: float = TIMEOUT_S) -> bytes:
@@ -130,11 +130,11 @@ class NodeApi:
             answer = connection.getresponse()
             return answer.status, answer.read()
         except PermissionError:
-            raise OperatorError(f"you may not operate the node of {self.state}: {advice(self.state)}") from None
+            raise OperatorError(f"permission denied for the node at {self.state}: {advice(self.state)}") from None
         except (OSError, http.client.HTTPException) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise NodeGoneError(
-                f"the node of {self.state} does not answer ({reason}); is it running, and is this its configuration?"
+                f"the node at {self.state} does not respond ({reason}); is it running, and is this its configuration?"
             ) from None
         finally:
             connection.close()
@@ -145,4 +145,4 @@ def _of(study: StudyName | None) -> str:
 
 
 def _refusal(code: int, body: bytes) -> str:
-    return body.decode(errors="replace").strip() or f"the node answered with status {code}"
+    return body.decode(errors="replace").strip() or f"the node responded with status {code}"

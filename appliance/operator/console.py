@@ -1,4 +1,4 @@
-"""The console: one page that shows the cluster, and the stream of events that keeps the page live."""
+"""The web console: a single page, and the server-sent event stream that keeps it up to date."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -22,14 +22,14 @@ _FILES = {
 DEMO_MARK = b'<meta name="p2pfl-demo">'
 
 LOOK_EVERY_S = 0.1
-"""How often the node's status is read while somebody watches."""
+"""Interval at which the node's status is polled while a client is connected."""
 SAY_EVERY_S = 2.0
-"""An event is sent at least this often: a page takes a longer silence for a dead connection."""
+"""Maximum time between events. The page treats a long silence as a dead connection."""
 SLOW_AFTER_S = 10.0
-"""A viewer that reads nothing for this long is disconnected."""
+"""A client that blocks a write for this long is disconnected."""
 MOST_VIEWERS = 32
 MOST_MODELS, MOST_EVENTS = 100, 50
-"""How many of the newest are shown. Older ones are in ``/v1/lineage`` and ``/v1/history``."""
+"""Number of recent models and events sent. Older ones are available at ``/v1/lineage`` and ``/v1/history``."""
 
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
@@ -44,7 +44,7 @@ _HEADERS = {
 
 
 class Feed:
-    """The events for all viewers, computed once. For each viewer, only the last event's number is kept."""
+    """Events computed once and shared by all clients. Each client only tracks the last sequence number it received."""
 
     def __init__(self, subject: BackendSlot) -> None:
         self._subject = subject
@@ -55,12 +55,12 @@ class Feed:
         self._status_number = 0
         self._history, self._history_number = b"", 0
         self._models: dict[int, tuple[int, bytes]] = {}
-        """Each version's JSON, and the number of the event that brought it."""
+        """For each version: the sequence number at which it last changed, and its JSON."""
         self.number = 0
-        """The number of the newest event."""
+        """Sequence number of the latest event."""
 
     def look(self, now: float) -> None:
-        """Read the node's status, unless that has just been done, and store what has changed."""
+        """Read the node's status, at most once per poll interval, and record any changes."""
         if now < self._looked + LOOK_EVERY_S:
             return
         self._looked = now
@@ -87,7 +87,7 @@ class Feed:
         self._models = models
 
     def after(self, number: int) -> bytes:
-        """Return the events after this number, for a viewer that has read up to it; 0: all events."""
+        """Return the encoded events after the given sequence number; 0 returns all."""
         models = [content for since, content in self._models.values() if since > number]
         lineage = _event("lineage", b"[" + b",".join(models) + b"]") if models or not number else b""
         history = _event("history", self._history) if self._history_number > number else b""
@@ -104,7 +104,7 @@ def _newest(status: Status) -> object:
 
 
 def _essence(status: Status) -> object:
-    """Return the parts of a status whose changes are sent at once. Others, such as durations, can wait."""
+    """Return the status fields whose changes are sent immediately. Others, such as durations, wait for a keepalive."""
     return (
         *(status.role, status.term, status.leader, status.round, _newest(status), status.best),
         *(status.peers, status.sites, status.faults, status.verdict, status.underway, status.outlook),
@@ -115,16 +115,16 @@ def _essence(status: Status) -> object:
 
 
 class Viewers:
-    """Streams a node's events to the pages that show them."""
+    """Streams a node's events to connected consoles."""
 
     def __init__(self, subject: BackendSlot) -> None:
         self._feed = Feed(subject)
         self._count = 0
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """Send events to a page until the page or the node is gone."""
+        """Stream events until the client disconnects or the node stops."""
         if self._count >= MOST_VIEWERS:
-            return web.Response(status=503, text=f"{MOST_VIEWERS} pages show this node already; close one of them\n")
+            return web.Response(status=503, text=f"{MOST_VIEWERS} consoles are already connected; close one of them\n")
         self._count += 1
         try:
             return await self._stream(request)
@@ -133,7 +133,7 @@ class Viewers:
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         now = asyncio.get_running_loop().time
-        self._feed.look(now())  # without a node, this raises the whole answer
+        self._feed.look(now())  # raises HTTP 503 before the stream starts if no node is running
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
         await response.prepare(request)
         read = 0
@@ -146,23 +146,23 @@ class Viewers:
                         await response.write(news)
                 await asyncio.sleep(LOOK_EVERY_S)
         except web.HTTPServiceUnavailable:
-            pass  # the page asks again, and then gets the reason
+            pass  # the page reconnects and then receives the reason
         except (ConnectionError, TimeoutError):
             if request.transport is not None:
-                request.transport.abort()  # drops what a slow page has not read
+                request.transport.abort()  # discard the data buffered for a slow client
         return response
 
 
 def console(subject: BackendSlot) -> list[web.RouteDef]:
-    """Return the routes of the page and of its events."""
+    """Return the routes for the page and its event stream."""
     return [web.get("/v1/events", Viewers(subject).answer), *page()]
 
 
 def page(*, is_demo: bool = False) -> list[web.RouteDef]:
-    """Return the routes of the page without the events.
+    """Return the routes for the page's static files.
 
     Args:
-        is_demo: the page has a button that kills the leader.
+        is_demo: add a button that kills the leader.
     """
     contents = {path: ((PAGE / name).read_bytes(), kind) for path, (name, kind) in _FILES.items()}
     if is_demo:

@@ -1,7 +1,7 @@
-"""The cluster's problems, and what to do about them: the sentences of the console, ``status`` and the metrics.
+"""Diagnoses cluster problems and suggests remedies, for the console, ``status`` and the metrics.
 
-Pure functions turn a status into sentences. Only ``FirstSeenTracker`` has a state, and gets the time from its caller. Each
-sentence names the machine that it is about. If this node can't know a cause, the sentence says what this node sees.
+Everything here is a pure function of a status, except ``FirstSeenTracker``, which takes the time from its caller. Each
+message names the machine that it concerns. If this node cannot determine a cause, the message reports the symptom.
 """
 
 import re
@@ -29,20 +29,20 @@ from appliance.operator.remedies import ABSENCES, FAULTS, LOG, STATUS, UNKNOWN, 
 from appliance.operator.views import ProblemView, Status
 
 UNDATED = frozenset({"certificate", "authority"})
-"""Problems without a time since when they exist: they are about something that ends soon."""
+"""Problem kinds that concern an upcoming expiry, and therefore have no duration."""
 
 _ABSENCES: dict[str, Absence] = {text: absence for absence, text in REASONS.items()}
 _WITH_CURE = frozenset({"connection", "copy", "trainer"})
-"""Faults whose own text ends with what to do."""
+"""Fault areas whose message already ends with a remedy."""
 SETTLES_S = 60.0
-"""After a start, nodes need this long to connect to each other."""
+"""Time allowed after startup for the nodes to connect to each other."""
 _THROUGH = "through "
 _LOG_OF = "log of "
-"""Begins faults about a consensus log. The name of the log's node follows, which may be another node."""
+"""Prefix of fault areas that concern a consensus log. It is followed by the log's owner, which may be another node."""
 
 
 def advised(status: Status) -> Status:
-    """Return a status with its verdict, its trend, its problems and its outlook filled in."""
+    """Return the status with its derived fields filled in: summary, node states, trend, problems and resilience."""
     problems = sorted(_problems(status), key=lambda problem: not problem.stops)
     return replace(
         status,
@@ -59,13 +59,13 @@ def advised(status: Status) -> Status:
 
 
 class FirstSeenTracker:
-    """Remembers when each problem was first seen. Problems with the same ``key`` are the same problem."""
+    """Tracks when each problem was first seen. Problems are identified by their ``key``."""
 
     def __init__(self) -> None:
         self._first: dict[tuple[str, NodeName | None, StudyName | None], Monotonic] = {}
 
     def dated(self, status: Status, now: Monotonic) -> Status:
-        """Return the status with the time that each problem has lasted."""
+        """Return the status with the duration of each problem filled in."""
         self._first = {key: self._first.get(key, now) for key in (each.key for each in status.problems)}
         problems = [
             problem
@@ -82,7 +82,7 @@ def _problems(status: Status) -> Iterator[ProblemView]:
     yield from _of_the_cluster(status)
     yield from _of_this_node(status)
     yield from _of_closed_sites(status)
-    if has_majority(status):  # without a majority no site contributes, and one problem above says so
+    if has_majority(status):  # without a quorum no site participates, which is already reported above
         yield from _of_the_sites(status)
         yield from waits_for_approval(status)
     yield from of_machines(status)
@@ -90,13 +90,13 @@ def _problems(status: Status) -> Iterator[ProblemView]:
 
 def _of_the_cluster(status: Status) -> Iterator[ProblemView]:
     if status.leader is not None or any(fault.startswith("members: ") for fault in status.faults):
-        return  # a problem below says why this node can't follow
+        return  # a membership fault is reported separately and explains the missing leader
     count, me, since = votes(status), status.node, status.leader_since_s
     if not status.is_member:
         yield ProblemView(
             "no-member",
             f"{me} is not a member of the cluster.",
-            "Add it, if it should take part. HOST is where the others reach it.",
+            "Add it if it should participate. HOST is the address at which the others reach it.",
             f"p2pfl-node member add {me} --host HOST",
             stops=True,
             since_s=since,
@@ -106,13 +106,14 @@ def _of_the_cluster(status: Status) -> Iterator[ProblemView]:
         silent = sorted(down(status) & set(status.voters) - strangers(status))
         needed = min(-count.spare, len(silent))
         which = any_of(silent, needed) if silent else ""
-        runs, them = ("it runs", "it") if needed == 1 else ("they run", "them")
+        runs, them = ("it is", "it") if needed == 1 else ("they are", "them")
         yield ProblemView(
             "no-majority",
-            f"{me} hears only {count.up - 1} of the {count.members - 1} other nodes, and needs {count.needed - 1}.",
-            f"Start {which}. If {runs} already, mend the network between {them} and {me}."
+            f"No quorum: {me} reaches {count.up - 1} of the {count.members - 1} other nodes, and needs "
+            f"{count.needed - 1}.",
+            f"Start {which}. If {runs} already running, fix the network between {them} and {me}."
             if silent
-            else "See below why the others don't hear it.",
+            else "See below for why the others reject it.",
             of_machine(status, silent[0], ABSENCES["down"]) if silent else "",
             stops=True,
             since_s=since,
@@ -121,8 +122,8 @@ def _of_the_cluster(status: Status) -> Iterator[ProblemView]:
     elif since > ELECTION_TAKES_S:
         yield ProblemView(
             "no-leader",
-            f"{me} hears {count.up - 1} of the {count.members - 1} other nodes, and none is elected.",
-            "They may not hear each other, or have lost a part of their logs. Each of them says what it sees.",
+            f"{me} reaches {count.up - 1} of the {count.members - 1} other nodes, but no leader is elected.",
+            "They may be unable to reach each other, or have lost log entries. Check the status of each node.",
             STATUS,
             stops=True,
             since_s=since,
@@ -134,12 +135,12 @@ def _of_this_node(status: Status) -> Iterator[ProblemView]:
     for fault in status.faults:
         area, _, text = fault.partition(": ")
         if area.endswith("s certificate"):
-            continue  # ``of_machines`` has more details
+            continue  # ``host_problems`` reports it in more detail
         yield _of_a_log(status, area, text) if area.startswith(_LOG_OF) else _fault(status, area, text)
 
 
 def _of_closed_sites(status: Status) -> Iterator[ProblemView]:
-    """Yield the nodes that this node reaches only through others, and loses if too many of these stop or lie."""
+    """Yield a problem for each peer that is reachable only through too few relays to tolerate their failure."""
     me, ways = status.node, status.network.ways
     could_pass_on = sum(way == "direct" for way in ways.values())
     for node, way in sorted(ways.items()):
@@ -147,7 +148,9 @@ def _of_closed_sites(status: Status) -> Iterator[ProblemView]:
         are_two = " and " in thirds
         if thirds == way or (are_two and could_pass_on > status.liars) or status.uptime_s < SETTLES_S:
             continue
-        todo = f"Open the mesh port of one more site, or they part when {thirds} {'stop' if are_two else 'stops'}."
+        todo = (
+            f"Open the mesh port of one more site, or they lose contact if {thirds} {'fail' if are_two else 'fails'}."
+        )
         yield ProblemView("one-way", f"{me} and {node} reach each other only through {thirds}.", todo, node=node)
 
 
@@ -161,7 +164,7 @@ def _fault(status: Status, area: str, text: str) -> ProblemView:
 
 
 def _of_a_log(status: Status, area: str, text: str) -> ProblemView:
-    """Return the problem that a node's consensus log has lost entries. It is mostly another node's log."""
+    """Return the problem for a fault in a consensus log, such as lost entries. The log is usually another node's."""
     what, todo = re.split(r": |\. ", text.replace("this node's", f"{status.node}'s"), maxsplit=1)
     node = area.removeprefix(_LOG_OF)
     return ProblemView(f"fault-{area}", f"The log of {node}: {what}.", sentence(todo[0].upper() + todo[1:]), node=node)
@@ -181,10 +184,10 @@ def _of_the_sites(status: Status) -> Iterator[ProblemView]:
             what, way = f"{node} is down.", status.network.ways.get(node, "")
             if node not in down(status):
                 if status.leader in (None, status.node):
-                    continue  # it is back, and no leader has announced that yet
-                what = f"{status.leader} does not hear {node}, and {status.node} does."
-                cure = Remedy(f"Mend the network between {status.leader} and {node}.", STATUS)
+                    continue  # it has recovered, but no leader has announced that yet
+                what = f"{status.leader} cannot reach {node}, but {status.node} can."
+                cure = Remedy(f"Fix the network between {status.leader} and {node}.", STATUS)
             elif way:
-                cause = f"{status.node} can't reach it: {way}. "
+                cause = f"{status.node} cannot reach it: {way}. "
         todo, command = cause + cure.todo.format(node=node), of_machine(status, node, cure)
         yield ProblemView(f"site-{absence or 'missing'}", what, todo, command, node, stops=stops, on=node)

@@ -1,7 +1,7 @@
-"""Problems of the nodes' machines: disks, clocks, certificates, and the name of the cluster in their configurations.
+"""Diagnoses host problems: low disk space, clock skew, expiring certificates and mismatched cluster names.
 
-A node's report about itself only counts for that node. If nodes disagree, the majority is right; without a majority,
-nobody knows which are right.
+A node's self-report is only used to diagnose that node. If nodes disagree, the majority is assumed to be correct;
+without a majority, no single node is blamed.
 """
 
 from collections import Counter
@@ -18,29 +18,29 @@ from appliance.operator.views import DiskView, ProblemView, Status
 CERTIFICATE_WARNS_DAYS = 30.0
 AUTHORITY_WARNS_DAYS = 90.0
 LOW_DISK = 1_000_000_000
-"""In bytes: enough for many models, so there is time to act."""
+"""Low disk threshold in bytes. It leaves room for many models, so the operator has time to react."""
 CLOCKS_DIFFER_S = 120.0
-"""Smaller differences do no harm, and may only be a message's delay."""
+"""Smaller differences are harmless, and may just be message latency."""
 
 
 def is_low(disk: DiskView | None) -> bool:
-    """Tell whether a disk is known to be nearly full."""
+    """Return whether a disk is known to be nearly full."""
     return disk is not None and disk.free < LOW_DISK
 
 
 def strangers(status: Status) -> set[NodeName]:
-    """Return the members that have another name for the cluster than this node, so that they can't hear each other."""
+    """Return the members whose cluster name differs from this node's, which prevents communication with them."""
     return {node for node, view in status.nodes.items() if view.cluster not in (None, status.cluster)}
 
 
 def of_machines(status: Status) -> Iterator[ProblemView]:
-    """Yield the problems of all machines."""
+    """Yield the host problems of all nodes."""
     yield from _of_names(status)
     for node, view in status.nodes.items():
         disk = status.disk if node == status.node else view.disk
         if disk is not None and is_low(disk):
             what = f"The disk of {node} has only {disk.free / 1e6:.0f} MB left."
-            todo = f"Free space on the disk of {node} before it is full."
+            todo = f"Free up disk space on {node} before it runs out."
             yield ProblemView("low-disk", what, todo, of_machine(status, node, ABSENCES["disk"]), node, on=node)
     yield from _of_clocks(status)
     yield from _of_certificates(status)
@@ -54,21 +54,21 @@ def _of_names(status: Status) -> Iterator[ProblemView]:
     (usual, count), *_ = Counter(names.values()).most_common()
     if 2 * count > len(names):
         for node in sorted(node for node, name in names.items() if name != usual):
-            what = f"{node} takes the cluster's name for {names[node]}, and the others for {usual}."
-            todo = "Correct cluster.name in its node.toml, and restart it. Until then, the others don't hear it."
+            what = f"{node} uses the cluster name {names[node]}, but the others use {usual}."
+            todo = "Correct cluster.name in its node.toml and restart it. Until then, the others reject its messages."
             yield ProblemView("cluster-name", what, todo, "", node, on=node)
         return
     said = ", ".join(f"{names[node]} on {node}" for node in sorted(names))
-    todo = "Give all nodes the same cluster.name in node.toml, and restart those that had another one."
-    yield ProblemView("cluster-name", f"The nodes don't agree on the cluster's name: {said}.", todo)
+    todo = "Set the same cluster.name in every node.toml, and restart the nodes that you change."
+    yield ProblemView("cluster-name", f"The nodes disagree on the cluster name: {said}.", todo)
 
 
 class Clocks(NamedTuple):
-    """How far each node's clock is from the median clock.
+    """The offset of each node's clock from the median clock.
 
     Attributes:
-        off_s: by node; above 0 if the clock is ahead.
-        agree: whether most clocks agree, so that they count as right. Otherwise nobody knows which are right.
+        offsets_s: offset per node; positive if the clock is ahead.
+        majority_agrees: whether most clocks are close to the median, and are therefore assumed to be correct.
     """
 
     off_s: dict[NodeName, float]
@@ -76,7 +76,7 @@ class Clocks(NamedTuple):
 
     @property
     def wrong(self) -> dict[NodeName, float]:
-        """By how much each wrong clock differs. Without ``agree``: all clocks, with their largest difference."""
+        """The offset of each skewed clock. Without a majority, every node is mapped to the largest difference."""
         if self.agree:
             return {node: by for node, by in self.off_s.items() if abs(by) > CLOCKS_DIFFER_S}
         return dict.fromkeys(self.off_s, max(self.off_s.values(), default=0.0) - min(self.off_s.values(), default=0.0))
@@ -98,11 +98,11 @@ def _of_clocks(status: Status) -> Iterator[ProblemView]:
     if found.agree:
         for node, by in sorted(found.wrong.items()):
             what = f"The clock of {node} is {duration(abs(by))} {'ahead of' if by > 0 else 'behind'} the others."
-            todo = "Set it, and have the machine keep it right. Certificates and training hours go by it."
+            todo = "Correct it and enable time synchronization. Certificates and training hours depend on it."
             yield ProblemView("clock", what, todo, "timedatectl", node, on=node)
     elif found.wrong:
         what = f"The clocks of {listed(sorted(found.wrong))} differ by {duration(max(found.wrong.values()))}."
-        todo = "This node does not know which of them is right. Compare them with a clock that you trust."
+        todo = "This node cannot tell which is correct. Compare them with a trusted time source."
         yield ProblemView("clock", what, todo, "timedatectl", on="each of them")
 
 
@@ -113,7 +113,7 @@ def _of_certificates(status: Status) -> Iterator[ProblemView]:
             yield ProblemView(
                 "certificate",
                 f"The certificate of {node} {ends(left)}.",
-                "Make a request for a new one, have the authority sign it, and install it. No restart is needed.",
+                "Create a signing request, have the CA sign it, and install the certificate. No restart is needed.",
                 "p2pfl-node pki renew",
                 node,
                 stops=node == status.node and left <= 0,
@@ -123,8 +123,8 @@ def _of_certificates(status: Status) -> Iterator[ProblemView]:
     if left < AUTHORITY_WARNS_DAYS:
         yield ProblemView(
             "authority",
-            f"The cluster's certificate authority {ends(left)}. All certificates end with it.",
-            "Plan a new authority with all sites now.",
+            f"The cluster's CA certificate {ends(left)}. All node certificates expire with it.",
+            "Plan a CA rotation with all sites now.",
             "p2pfl-node pki show",
             stops=left <= 0,
             on="any node",

@@ -1,4 +1,4 @@
-"""The routes that every user of this machine may read: the state of node and cluster, but no model."""
+"""Read-only routes, open to every local user: node and cluster state, but no model weights."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from appliance.operator.metrics import exposition
 
 
 def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
-    """Return the routes that only read."""
+    """Return the read-only routes."""
 
     async def status(_: web.Request) -> web.Response:
         return as_json(msgspec.json.encode(subject.node.status()))
@@ -49,7 +49,7 @@ def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
 
 
 def monitoring(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
-    """Return the routes for programs that watch nodes."""
+    """Return the health check and metrics routes."""
 
     async def healthz(_: web.Request) -> web.Response:
         state = subject.node.status()
@@ -62,5 +62,5 @@ def monitoring(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
 
 
 def as_json(body: bytes) -> web.Response:
-    """Return an answer with a body that is already JSON."""
+    """Return a response for an already encoded JSON body."""
     return web.Response(body=body, content_type="application/json")

@@ -1,7 +1,7 @@
-"""What to do about a missing site or a fault, and which command to type on which machine.
+"""Remedies for missing sites and node faults, with the command to run.
 
-``systemctl`` and ``journalctl`` only work for installed services. Only their operators know how other nodes are
-started.
+``systemctl`` and ``journalctl`` are only suggested for nodes that run as the installed service. There is no way to know
+how other nodes were started.
 """
 
 from typing import NamedTuple
@@ -12,12 +12,12 @@ from appliance.operator.views import Status
 
 
 class Remedy(NamedTuple):
-    """What to do. ``{node}`` stands for the node, ``{study}`` for the study that trains.
+    """Advice for an operator. ``{node}`` is replaced by the affected node, and ``{study}`` by the active study.
 
     Attributes:
-        todo: one or two sentences.
-        command: what to type on the node.
-        of_service: what to type instead if the node is an installed service.
+        advice: one or two sentences.
+        command: the command to run on the node.
+        service_command: the command to run instead if the node is an installed service.
     """
 
     todo: str
@@ -33,47 +33,49 @@ READ_LOG = "journalctl -u p2pfl-node -p warning"
 READ_TRAINER = "journalctl -u p2pfl-trainer"
 
 ABSENCES: dict[Absence, Remedy] = {
-    "down": Remedy("Start {node}. If it runs, its own status says whom it can't reach, and why.", "", START),
-    "stopped": Remedy("Start {node} again when it may take part.", "", START),
-    "unreachable": Remedy("A firewall, a wrong address or a wrong clock may be the cause. Begin on {node}.", CHECK),
-    "disk": Remedy("Free space on the disk of {node}. It goes on by itself.", "df -h", FREE),
-    "storage": Remedy("Find out on {node} whether the disk fails, or who owns the state folder.", CHECK),
+    "down": Remedy("Start {node}. If it is running, its status shows the peers it cannot reach.", "", START),
+    "stopped": Remedy("Restart {node} when it is ready to participate.", "", START),
+    "unreachable": Remedy("Check for a firewall, a wrong address or clock skew, starting on {node}.", CHECK),
+    "disk": Remedy("Free up disk space on {node}. It resumes automatically.", "df -h", FREE),
+    "storage": Remedy("Check {node} for disk errors, and check the owner of its state directory.", CHECK),
     "trainer": Remedy(
-        "Start the trainer of {node}. Its log says why it ended.",
+        "Start the trainer on {node}. Its log shows why it exited.",
         "p2pfl-node trainer",
         "systemctl restart p2pfl-trainer",
     ),
-    "task": Remedy("Only {node} itself says what is wrong, since that may quote its data.", STATUS, READ_TRAINER),
-    "approval": Remedy("Look at the study on {node}, and approve or refuse it there.", "p2pfl-node study show {study}"),
-    "privacy": Remedy("The others train without {node}. Its operator may allow more: data.NAME.epsilon in node.toml."),
-    "late": Remedy("Find out what slows {node} down, or give the next study a longer rounds.deadline_s.", STATUS),
+    "task": Remedy("The error is only shown on {node}, because it may contain private data.", STATUS, READ_TRAINER),
+    "approval": Remedy("Review the study on {node}, and approve or refuse it there.", "p2pfl-node study show {study}"),
+    "privacy": Remedy("Training continues without {node}. Its operator can raise data.NAME.epsilon in node.toml."),
+    "late": Remedy("Find out why {node} is slow, or increase rounds.deadline_s in the next study.", STATUS),
 }
-"""For each reason for a site to be missing that is a problem."""
-UNKNOWN = Remedy("This node does not know why. {node} itself may.", STATUS)
+"""The remedy for each unplanned absence reason."""
+UNKNOWN = Remedy("The cause is unknown to this node. Check the status of {node}.", STATUS)
 
 FAULTS = {
-    "training": Remedy("The whole error is in the trainer's log. {node} tries again by itself.", "", READ_TRAINER),
+    "training": Remedy("See the trainer's log for the full error. {node} retries automatically.", "", READ_TRAINER),
     "checkpoint": Remedy(
-        "Check the disk of {node}. Without a checkpoint, a restart trains the round from its beginning.", "df -h", FREE
+        "Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.", "df -h", FREE
     ),
-    "task": Remedy("Mend the task or its data. The trainer of {node} tries again by itself.", "", READ_TRAINER),
-    "state": Remedy("Check the disk of {node} and who owns its state folder.", CHECK),
+    "task": Remedy("Fix the task or its data. The trainer on {node} retries automatically.", "", READ_TRAINER),
+    "state": Remedy("Check the disk of {node} and the owner of its state directory.", CHECK),
     "trainer": ABSENCES["trainer"],
     "copy": Remedy(""),
     "members": Remedy(
-        "Make cluster.members in the node.toml of {node} those of p2pfl-node member list, and {node} itself. Then "
-        "restart {node}.",
+        "Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
+        "Then restart {node}.",
     ),
-    "signing": Remedy("Until then one node fewer may fail. If this lasts, start an election.", "p2pfl-node resign"),
-    "validation": Remedy("If too few members sign, they elect another leader. If this repeats, read the leader's log."),
-    "study": Remedy("Mend the file that studies.first names. {node} tries again by itself.", CHECK),
+    "signing": Remedy(
+        "Meanwhile one failure fewer is tolerated. If it persists, force an election.", "p2pfl-node resign"
+    ),
+    "validation": Remedy("If too few members sign, they elect a new leader. If this recurs, check the leader's log."),
+    "study": Remedy("Fix the file named by studies.first. {node} retries automatically.", CHECK),
 }
-"""For each part of a node that reports faults. A cure has no sentence if the fault itself says what to do."""
-LOG = Remedy("The log of {node} says more.", "", READ_LOG)
+"""The remedy for each fault area. The advice is empty if the fault message already includes a remedy."""
+LOG = Remedy("See the log of {node} for details.", "", READ_LOG)
 
 
 def of_machine(status: Status, node: NodeName, cure: Remedy) -> str:
-    """Return the cure's command for a node. A node that hasn't said how it runs is assumed to run like this one."""
+    """Return the remedy's command for a node. If it has not reported how it runs, assume that it runs like this one."""
     known = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
     is_service = next((said for said in known if said is not None), False)
     return (cure.of_service if is_service and cure.of_service else cure.command).format(

@@ -1,7 +1,7 @@
-"""The operator API: HTTP on three listeners, each with the routes that its clients may use.
+"""The operator API's HTTP server, with up to three listeners at different privilege levels.
 
-A Unix socket in the state folder serves everything to users who may open it. The TCP port on loopback serves what every
-user of this machine may read, for programs and browsers. ``operator.metrics`` serves only monitoring, to the network.
+The Unix socket in the state directory serves all routes to users who can open it. The loopback TCP port serves the
+read-only routes to local programs and browsers. ``operator.metrics``, if set, serves only monitoring to the network.
 """
 
 import contextlib
@@ -27,14 +27,14 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @contextlib.asynccontextmanager
 async def operator_api(settings: Operator, state: Path) -> AsyncIterator[BackendSlot]:
-    """Serve the API as long as the context lasts; yield the subject, which the caller gives a node.
+    """Serve the API for the duration of the context, and yield the slot to which the caller attaches a node.
 
     Args:
-        state: the node's folder. The caller has locked it.
+        state: the node's state directory, which the caller has locked.
 
     Raises:
-        OperatorError: a listener can't be opened.
-        OSError: the socket can't be made in the state folder.
+        OperatorError: a listener cannot be opened.
+        OSError: the socket cannot be created in the state directory.
     """
     subject = BackendSlot()
     readable, changing = reading(subject, state), acting(subject)
@@ -52,10 +52,10 @@ async def operator_api(settings: Operator, state: Path) -> AsyncIterator[Backend
 
 
 def _without_permission(routes: Iterable[web.RouteDef], path: Path) -> list[web.RouteDef]:
-    """Return the same routes, but with an answer that says where else to ask."""
+    """Return the same routes with a handler that responds with 403 and points to the Unix socket."""
 
     async def refuse(_: web.Request) -> web.Response:
-        text = f"this takes permission: use the command p2pfl-node, or curl --unix-socket {path}\n"
+        text = f"permission required: use the p2pfl-node command, or curl --unix-socket {path}\n"
         return web.Response(status=403, text=text)
 
     return [web.RouteDef(route.method, route.path, refuse, {}) for route in routes]
@@ -63,16 +63,16 @@ def _without_permission(routes: Iterable[web.RouteDef], path: Path) -> list[web.
 
 @web.middleware
 async def refuse_foreign_pages(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuse requests from other sites' pages that are open in a browser on this machine.
+    """Reject cross-origin and DNS rebinding requests from pages open in a local browser.
 
-    With "DNS rebinding", such a site points its own name to the loopback address, and then the browser lets the page
-    read the answers. But these requests have the site's name as host, and honest ones an address or localhost.
+    In DNS rebinding, a website resolves its own name to the loopback address, so the browser lets its page read the
+    responses. Such requests carry the website's name in the Host header; legitimate ones an IP address or localhost.
     """
     host = request.headers.get("Host", "")
     if not _is_local(host):
-        return web.Response(status=403, text="this API answers to localhost and to addresses only\n")
+        return web.Response(status=403, text="the Host header must be localhost or an IP address\n")
     if urlsplit(request.headers.get("Origin", f"http://{host}")).netloc != host:
-        return web.Response(status=403, text="requests from other sites' pages are refused\n")
+        return web.Response(status=403, text="cross-origin requests are not allowed\n")
     return await handler(request)
 
 

@@ -1,4 +1,4 @@
-"""The operator API's answers, such as the JSON of ``/v1/status``. Scripts depend on these names."""
+"""Response types of the operator API, such as the JSON of ``/v1/status``. The field names are a public interface."""
 
 import math
 from typing import Literal
@@ -14,13 +14,13 @@ from appliance.protocol.versioning import PROTOCOL
 
 
 class ModelView(Struct, frozen=True):
-    """The newest committed global model, as this node knows it.
+    """The latest committed global model known to this node.
 
     Attributes:
-        accuracy, loss: on the held-out rows of all sites, but only if the cluster went back to its best model. Any
-            other model is judged in the next round, and ``Status.judged`` then has its metrics.
-        committed_s: how long ago it was committed, by this machine's clock.
-        rolled_back_to, because: the earlier version that the cluster went back to, and why.
+        accuracy, loss: on the validation sets of all sites; set only after a rollback to the best model. Any other
+            model is evaluated in the next round, and its metrics then appear in ``Status.judged``.
+        committed_s: seconds since it was committed, by this machine's clock.
+        rolled_back_to, because: the target version and the reason, if this model is a rollback.
     """
 
     version: Version
@@ -33,17 +33,17 @@ class ModelView(Struct, frozen=True):
 
 
 class JudgedView(Struct, frozen=True):
-    """A committed model, and how good it is on the held-out rows of all sites together."""
+    """A committed model's metrics on the validation sets of all sites combined."""
 
     version: Version
     metrics: Metrics
 
 
 class HereView(Struct, frozen=True):
-    """A committed model, and how good it is on this site's held-out rows.
+    """A committed model's metrics on this site's validation set.
 
     Attributes:
-        gain: how much this site gains from it; None until this site has compared it with its own model.
+        gain: the comparison with this site's local model; None until it has been made.
     """
 
     version: Version
@@ -52,10 +52,10 @@ class HereView(Struct, frozen=True):
 
 
 class QualityView(Struct, frozen=True):
-    """How good a model is, as texts such as "Right answers", "95.9 %", "F1 94.7 %; version 62, on 12,000 rows".
+    """Model metrics as display text, e.g. "Accuracy", "95.9 %", "F1 94.7 %; version 62, on 12,000 samples".
 
     Attributes:
-        here: the same for this site alone: "93.1 % on the 800 rows of this site". Empty if it has not judged a model.
+        here: the result at this site, e.g. "93.1 % on this site's 800 samples". Empty before its first evaluation.
     """
 
     name: str
@@ -65,10 +65,10 @@ class QualityView(Struct, frozen=True):
 
 
 class SiteView(Struct, frozen=True):
-    """A member's part in the open round, or if none is open, in the last one.
+    """A member's participation in the current round, or in the last one if none is open.
 
     Attributes:
-        state: ``missing``: it does not contribute, and ``reason`` says why, in words from ``words.sites``.
+        state: ``missing`` means that it does not participate; ``reason`` then holds a text from ``common.absence``.
     """
 
     state: Literal["waiting", "training", "finished", "missing"]
@@ -76,23 +76,23 @@ class SiteView(Struct, frozen=True):
 
 
 class DiskView(Struct, frozen=True):
-    """The disk with a node's state folder, in bytes."""
+    """Free and total bytes on the file system of a node's state directory."""
 
     free: int
     total: int
 
 
 class NodeView(Struct, frozen=True):
-    """The state of one node, for people. All fields after ``address`` are from its own last report, if there is one.
+    """The state of one node, for display. The fields after ``address`` come from its latest self-report, if any.
 
     Attributes:
-        state: of its site; ``resting``: missing because an operator wants that.
-        text: the rest of a sentence after the node's name: "is missing: its disk is full".
-        since_s: how long it has been missing.
+        state: its participation; ``resting`` means a planned absence.
+        text: a predicate that follows the node's name, e.g. "is missing: its disk is full".
+        since_s: seconds for which it has been missing.
         address: host and mesh port.
-        cluster: the name in its configuration.
-        clock_ahead_s: how far its clock is ahead of the answering node's.
-        lacks: why its site can't train at present.
+        cluster: the cluster name in its configuration.
+        clock_ahead_s: its clock offset from the responding node; positive if ahead.
+        lacks: the unavailable component that prevents its site from training.
         is_service: whether it runs as the installed systemd service.
     """
 
@@ -110,18 +110,18 @@ class NodeView(Struct, frozen=True):
 
 
 class ProblemView(Struct, frozen=True):
-    """A present problem.
+    """A current problem and its remedy.
 
     Attributes:
-        kind: the sort of problem: a word that stays the same when the sentence changes.
-        what: the problem, in one sentence.
-        todo: what the operator should do about it, in one sentence.
-        command: the command for that, if there is one.
-        on: the machine on which to type the command, in words: "node2", or "any other node".
-        node: the node that has the problem; None if it is the cluster's.
-        study: the study that has the problem, if any.
-        stops: whether the cluster stands still until the problem is solved.
-        since_s: how long ago it began, as far as this node knows; None if that doesn't matter.
+        kind: a stable identifier for the type of problem, independent of the wording.
+        what: a one-sentence description.
+        todo: the remedy.
+        command: the command for the remedy, if any.
+        on: where to run the command, e.g. "node2" or "any other node".
+        node: the affected node; None for a cluster-wide problem.
+        study: the affected study, if any.
+        stops: whether the problem blocks the cluster's progress.
+        since_s: seconds since this node first saw it; None if not applicable.
     """
 
     kind: str
@@ -136,19 +136,19 @@ class ProblemView(Struct, frozen=True):
 
     @property
     def key(self) -> tuple[str, NodeName | None, StudyName | None]:
-        """Identifies the problem as long as it lasts."""
+        """A stable identity for the lifetime of the problem."""
         return self.kind, self.node, self.study
 
 
 class LineageEntry(Struct, frozen=True):
-    """A committed global model in ``GET /v1/lineage``: the fields of ``GlobalModel``, and more.
+    """A committed global model in ``GET /v1/lineage``: the fields of ``GlobalModel``, plus local information.
 
     Attributes:
-        metrics: on the held-out rows of all sites; None until the next round has judged the model.
-        absent: the members that did not contribute, and why, in words.
-        here: whether this node has the model's bytes.
-        epsilon: the most that a site has spent up to this model; None if the study has no privacy budget.
-        answer: the metrics of this site's answers with this model, on its own held-out rows.
+        metrics: on the validation sets of all sites; None until the next round has evaluated the model.
+        absent: the members that did not participate, each with the reason as text.
+        here: whether this node stores the model file.
+        epsilon: the largest privacy budget spent by any site up to this model; None without differential privacy.
+        answer: the metrics of this site's predictions with this model, on its own validation set.
     """
 
     study: StudyName
@@ -174,12 +174,12 @@ class LineageEntry(Struct, frozen=True):
 
     @property
     def accuracy(self) -> float:
-        """NaN until the model is judged."""
+        """The validation accuracy; NaN until the model is evaluated."""
         return math.nan if self.metrics is None else self.metrics.accuracy
 
     @property
     def loss(self) -> float:
-        """NaN until the model is judged."""
+        """The validation loss; NaN until the model is evaluated."""
         return math.nan if self.metrics is None else self.metrics.loss
 
 
@@ -190,21 +190,21 @@ class StudyView(Struct, frozen=True):
     """The state of a study.
 
     Attributes:
-        state: ``training``: it has its turn. ``waiting``: for its turn, or for approvals.
-        text: the same in words, with the reason.
-        round: the newest round that made a model of it; None before the first.
-        metrics: of its newest judged model.
+        state: ``training``: it is the active study. ``waiting``: it is queued, or lacks approvals.
+        text: the state and its reason, for display.
+        round: the last round that produced a model; None before the first.
+        metrics: the metrics of its latest evaluated model.
         best: its best model.
-        sites: each member's part in it.
-        watch, better: the metric by which its models are compared, and which way is better.
-        approvals: which sites have not approved it or have refused it, in words; empty if all take part, or it is
-            finished.
-        needs: how many sites must take part in each round.
-        lacks: how many more sites must approve it before it can train.
-        age_s: how long ago it was started, by this machine's clock.
-        is_ending: whether it makes no more models, and the sites judge its last one.
-        only_judges: whether it makes no models at all, and the sites judge a finished one.
-        epsilon: the most that a site has spent so far; None if it has no privacy budget.
+        sites: each member's participation.
+        watch, better: the metric used to compare models, and whether higher or lower is better.
+        approvals: display text naming the sites that have not approved it or have refused it; empty if all
+            participate or the study is finished.
+        needs: the minimum number of sites per round.
+        lacks: the number of approvals still needed before it can train.
+        age_s: seconds since it was started, by this machine's clock.
+        is_ending: whether training is over and the sites are evaluating the final model.
+        only_judges: whether it is an evaluation-only study.
+        epsilon: the largest privacy budget spent by any site so far; None without differential privacy.
     """
 
     name: StudyName
@@ -231,8 +231,8 @@ class StudyDetails(Struct, frozen=True):
 
     Attributes:
         by, at: the site whose operator started it, and when.
-        digest: an approval is for exactly this digest.
-        columns: for how many columns each site tells sums before the first training.
+        digest: the study digest, to which approvals are bound.
+        columns: the number of columns for which each site reports sums in the statistics round.
     """
 
     view: StudyView
@@ -244,7 +244,7 @@ class StudyDetails(Struct, frozen=True):
 
 
 class WaitingView(Struct, frozen=True):
-    """One wait: who waits, for what, how long so far, and how long until it ends or is tried again."""
+    """A pending wait: the component, the reason, the time elapsed, and the time until its timeout or retry."""
 
     who: Literal["node", "participant", "aggregator"]
     reason: str
@@ -253,7 +253,7 @@ class WaitingView(Struct, frozen=True):
 
 
 class UpdateView(Struct, frozen=True):
-    """This node's newest finished update, with the figures that the paper's Table I has for each participant."""
+    """This node's latest completed update, with the per-participant metrics of the paper's Table I."""
 
     round: Round
     samples: int
@@ -262,7 +262,7 @@ class UpdateView(Struct, frozen=True):
 
 
 class CertificateView(Struct, frozen=True):
-    """How long this node's certificate and the authority's are valid."""
+    """Expiry times of this node's certificate and of the CA certificate."""
 
     expires_at: float
     expires_in_days: float
@@ -273,11 +273,10 @@ class NetworkView(Struct, frozen=True):
     """This node's connections to its peers.
 
     Attributes:
-        unreachable: the peers that the last mesh message did not reach, each with the reason.
-        messages_lost: for each peer, how many mesh messages were given up since the start.
-        datagrams_refused: for each peer, how many consensus messages were refused since the start (``strangers``: from
-            others).
-        ways: how each peer is reached: ``direct``, ``it dials us``, ``through node1``, or why it can't be reached.
+        unreachable: the peers to which the last mesh message could not be delivered, each with the reason.
+        messages_lost: mesh messages dropped since startup, per peer.
+        datagrams_refused: consensus messages rejected since startup, per peer; ``strangers`` counts all other senders.
+        ways: the route to each peer (``direct``, ``it dials us``, ``through node1``), or why it is unreachable.
     """
 
     unreachable: dict[NodeName, str]
@@ -287,48 +286,48 @@ class NetworkView(Struct, frozen=True):
 
 
 class Status(Struct, frozen=True):
-    """The answer of ``/v1/status``.
+    """The response of ``/v1/status``.
 
     Attributes:
-        role, leader, term: from this node's consensus.
-        round: the open round, or the next one.
-        model: the newest committed model.
-        ready: whether the node leads, or follows a leader.
-        summary: one line for people.
-        progress: how much of the current training is done, 0 to 1; None if nothing is trained.
-        update: this node's newest finished update since it started; None before the first.
-        waiting: everything that the node waits for.
-        turns: how often each node was elected, from the consensus log.
-        reply_keys_ready: how many RSA keys are made in advance.
-        faults: what is wrong on this node itself, a sentence each.
-        judged: the newest model that the sites have judged. That happens in the round after the one that made it.
-        best: the best of all judged models.
-        here: the newest model that this site has compared with its own one; before that, the newest that it has judged.
-        sites: every member, this node included.
-        is_member: whether this node is a member, by consensus.
-        at: this node's wall clock, in seconds since 1970, because a viewer's clock may differ.
-        leader_since_s: how long the leader has led, or there has been no leader, as far as this node knows.
-        disk: None if the system does not tell.
-        cluster: the cluster's name in this node's configuration.
-        voters: the nodes that vote in elections. A new node votes once it has caught up.
-        liars: how many of them may lie without harm to the others.
-        protocol: the protocol whose rules the cluster has committed.
+        role, leader, term: this node's consensus state.
+        round: the current round, or the next one if none is open.
+        model: the latest committed model.
+        ready: whether the node is the leader or follows one.
+        summary: a one-line description.
+        progress: the completed fraction of the current local training; None if not training.
+        update: this node's latest completed update since startup; None before the first.
+        waiting: all pending waits.
+        turns: the number of times each node was elected, from the consensus log.
+        reply_keys_ready: the number of pre-generated RSA keys.
+        faults: this node's own faults, one message each.
+        judged: the latest evaluated model. A model is evaluated in the round after the one that produced it.
+        best: the best evaluated model.
+        here: the latest model that this site has compared with its local model; until then, the latest it evaluated.
+        sites: the participation of every member, including this node.
+        is_member: whether this node is in the consensus membership.
+        at: this node's wall clock as Unix time, since a client's clock may differ.
+        leader_since_s: seconds since this node saw the current leader elected, or since it has had no leader.
+        disk: None if the operating system does not report it.
+        cluster: the cluster name in this node's configuration.
+        voters: the voting members. A learner becomes a voter once it has caught up.
+        liars: the number of Byzantine voters tolerated (f).
+        protocol: the protocol version that the cluster has committed.
         engine: ``consensus.engine``.
-        nodes: each node, this one included.
-        must_be_zero: numbers that should be zero, such as how many nodes are down.
-        underway: one sentence about the open round, or about the next one.
-        verdict: one sentence that says whether the cluster learns.
-        trend: one sentence that says whether the model is getting better.
-        watch, better: the metric by which models are compared, and which way is better: ``rounds.watch``, or the loss
-            if the models lack that metric.
-        quality: how good the newest judged model is; None before the first is judged.
-        spare: how many more nodes may fail before the cluster stops; if negative, how many must come back.
-        problems: what is wrong in the cluster, as this node sees it; the worst first.
-        outlook: what breaks next, a sentence each, such as "One more failure stops the cluster".
+        nodes: every node, including this one.
+        must_be_zero: problem counts, such as the number of nodes that are down.
+        underway: one sentence about the current or next round.
+        verdict: one sentence about the cluster's health.
+        trend: one sentence about whether the model is improving.
+        watch, better: the metric used to compare models, and whether higher or lower is better. It is
+            ``rounds.watch``, or the loss if the models lack that metric.
+        quality: the metrics of the latest evaluated model as display text; None before the first evaluation.
+        spare: the number of further node failures tolerated; if negative, the number of nodes that must recover.
+        problems: the cluster's problems as seen by this node, blocking ones first.
+        outlook: sentences about the remaining fault tolerance, such as "One more failure stops the cluster".
         studies: all studies, in the order in which they were started.
-        study: the study that trained last. All fields about models and metrics are about it.
-        is_beginning: whether the cluster never had a study, and starts its first one by itself.
-        overdue_s: how long the cluster could have made a new model, but has not.
+        study: the most recently trained study. All model and metric fields refer to it.
+        is_beginning: whether the cluster has never had a study and is starting its first one automatically.
+        overdue_s: seconds for which the cluster could have produced a new model but has not.
     """
 
     node: NodeName
@@ -384,19 +383,19 @@ class Status(Struct, frozen=True):
 
 
 class EventView(Struct, frozen=True):
-    """An event in the cluster: one line of ``GET /v1/history``. ``at``: seconds since 1970."""
+    """A cluster event in ``GET /v1/history``. ``at`` is Unix time."""
 
     at: float
     text: str
 
 
 class MembersView(Struct, frozen=True):
-    """The answer of ``GET /v1/members``: the committed membership, with the address of each node.
+    """The response of ``GET /v1/members``: the committed membership, with each node's address.
 
     Attributes:
-        learners: new nodes that will vote once they have caught up.
-        removals: by member, the sites that want to remove it.
-        askers_needed: how many sites must want that, unless the member does so itself.
+        learners: new nodes that become voters once they have caught up.
+        removals: for each member, the sites that have requested its removal.
+        askers_needed: the number of requests needed to remove a member, unless the member requests it itself.
     """
 
     voters: dict[NodeName, Member]
@@ -406,11 +405,11 @@ class MembersView(Struct, frozen=True):
 
 
 class ReloadedView(Struct, frozen=True):
-    """What has changed after the configuration file was read again.
+    """The result of a configuration reload.
 
     Attributes:
-        applied: changes that are in force now, such as "rounds.interval_s: 60.0 -> 30.0".
-        at_restart: changed keys that take effect when the node restarts.
+        applied: the changes that took effect, such as "rounds.interval_s: 60.0 -> 30.0".
+        at_restart: the changed keys that take effect after a restart.
     """
 
     applied: list[str]

@@ -1,1 +1,1 @@
-"""An operator's actions on studies, for the command line and for programs."""
+"""Study operations shared by the CLI and the Python API."""

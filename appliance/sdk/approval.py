@@ -1,4 +1,4 @@
-"""Decisions of this site's operator about a study: written to a file for the trainer, then sent to the cluster."""
+"""Study approvals by this site's operator: recorded in a file for the trainer, then sent to the cluster."""
 
 from pathlib import Path
 
@@ -12,25 +12,25 @@ from appliance.trainer.approvals import Approvals, approver
 
 
 def start(file: Path, study: Study, initial: bytes | None) -> None:
-    """Start a study in the whole cluster, and approve it at this site.
+    """Approve a study at this site and start it on the cluster.
 
     Args:
-        file: the node's configuration.
-        initial: the model with which it begins, if it names a file.
+        file: the node's configuration file.
+        initial: the initial model, if the study names a file.
     """
     config = load(file)
-    # The approval stays if the start fails: it is for exactly this study, which may run already, or be tried again.
+    # Keep the approval if the start fails: it covers only this exact study, which may be running already or be retried.
     Approvals(file.parent, config.studies.accept).add(study, approver())
     NodeApi(config.state).start_study(study, initial)
 
 
 def decide(file: Path, name: StudyName, *, approves: bool, digest: str = "") -> None:
-    """Approve or refuse a study at this site; ``digest``: only if the study still has this digest."""
+    """Approve or refuse a study at this site. If ``digest`` is given, the study's digest must start with it."""
     config = load(file)
     api, approvals = NodeApi(config.state), Approvals(file.parent, config.studies.accept)
     found = api.study(name).study
     if not found.digest.removeprefix("sha256:").startswith(digest.removeprefix("sha256:")):
-        raise OperatorError(f"the study {name} is now {short(found.digest)}, and not {digest}: look at it again")
+        raise OperatorError(f"the study {name} has the digest {short(found.digest)}, not {digest}: review it again")
     if approves:
         approvals.add(found, approver())
     else:

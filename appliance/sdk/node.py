@@ -1,4 +1,4 @@
-"""This machine's node in Python, for notebooks and scripts.
+"""Python client for the local node, for notebooks and scripts. Results are flat dicts, suitable for pandas.
 
 node = Node()
 node.start("mortgages.toml")
@@ -28,15 +28,12 @@ from appliance.protocol.requests import SetStudyState
 from appliance.sdk import approval
 from appliance.site.client import network_in
 
-# Studies and models as rows of a table: flat, with plain values, for example for pandas.
-
-
 Row = dict[str, Any]
-"""Numbers, texts, datetimes with a time zone, and None."""
+"""A flat record whose values are numbers, strings, timezone-aware datetimes or None."""
 
 
 def model_row(entry: LineageEntry) -> Row:
-    """Return a model's entry in the lineage as a row."""
+    """Convert a lineage entry to a row."""
     facts = msgspec.structs.asdict(entry)
     del facts["metrics"]
     return {
@@ -50,7 +47,7 @@ def model_row(entry: LineageEntry) -> Row:
 
 
 def study_row(found: StudyDetails) -> Row:
-    """Return a study's state, and how good its best model is, as a row."""
+    """Convert a study's state and the metrics of its best model to a row."""
     view, best = found.view, found.view.best
     return {
         "study": view.name,
@@ -68,7 +65,7 @@ def study_row(found: StudyDetails) -> Row:
 
 
 def _figures(metrics: Metrics | None) -> Row:
-    """Return the metrics that every study has, then the task's own ones, which may have any names."""
+    """Return the built-in metrics, then the task's custom metrics, prefixed with ``own.`` to avoid name clashes."""
     known = {
         name: None if metrics is None else MetricSpec(name, better).value_of(metrics) for name, better in KNOWN.items()
     }
@@ -77,38 +74,39 @@ def _figures(metrics: Metrics | None) -> Row:
 
 
 LOOK_S = 0.5
+"""Poll interval of ``Node.watch``."""
 
 log = logging.getLogger(__name__)
 
 
 class Node:
-    """This machine's node, as its operator sees it: what ``p2pfl-node study`` does.
+    """Client for the local node: the Python equivalent of ``p2pfl-node study``.
 
-    Every method raises OperatorError, in one sentence, if it can't be done; NodeGoneError if the node does not answer.
+    Every method raises OperatorError if the operation fails, and NodeGoneError if the node does not respond.
     """
 
     def __init__(self, config: Path | str | None = None) -> None:
-        """``config``: the node's configuration; by default the one in P2PFL_CONFIG, or the installed node's."""
+        """``config`` is the node's configuration file. It defaults to P2PFL_CONFIG, then to the installed node's."""
         self._file = Path(config or os.environ.get("P2PFL_CONFIG") or DEFAULT_PATH)
         self._api = NodeApi(load(self._file).state)
 
     def studies(self) -> list[Row]:
-        """Return a row for each study: its state, and how good its best model is."""
+        """Return one row per study, with its state and the metrics of its best model."""
         return [study_row(found) for found in self._api.studies()]
 
     def models(self, study: str) -> list[Row]:
-        """Return a row for each model of a study, the oldest first."""
+        """Return one row per model version of a study, oldest first."""
         return [model_row(entry) for entry in self._api.lineage(study)]
 
     def settings(self, study: str) -> dict[str, Any]:
-        """Return a study file's whole content, with all defaults. Change its name, and ``start`` accepts it."""
+        """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""
         found: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(self._api.study(study).study))
         return found
 
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
-        """Start a study in the whole cluster, which also approves it here; return its name.
+        """Start a study on the cluster, approve it at this site, and return its name.
 
-        ``study``: a study file, or the content of one.
+        ``study`` is the path of a study file, or a mapping with the same content.
         """
         if isinstance(study, Mapping):
             found, folder = study_of(study), Path()
@@ -118,41 +116,41 @@ class Node:
         return found.name
 
     def approve(self, study: str, digest: str = "") -> None:
-        """Let a study use this site's data. Look at its ``settings`` before.
+        """Allow a study to use this site's data. Review its ``settings`` first.
 
-        ``digest``: from ``studies``: approve the study only if it still has this digest.
+        If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
         """
         approval.decide(self._file, study, approves=True, digest=digest)
 
     def refuse(self, study: str) -> None:
-        """Forbid a study to use this site's data from now on."""
+        """Deny a study any further use of this site's data."""
         approval.decide(self._file, study, approves=False)
 
     def pause(self, study: str) -> None:
-        """Pause a study. Meanwhile the next study trains."""
+        """Pause a study. The next study in the queue trains meanwhile."""
         self._steer(study, "pause")
 
     def resume(self, study: str) -> None:
-        """Let a paused study go on when it has its turn."""
+        """Return a paused study to the queue."""
         self._steer(study, "resume")
 
     def stop(self, study: str) -> None:
-        """End a study for good. Its models stay."""
+        """Stop a study permanently. Its models are kept."""
         self._steer(study, "stop")
 
     def _steer(self, study: str, to: Literal["pause", "resume", "stop"]) -> None:
         self._api.ask(SetStudyState(study, to))
 
     def watch(self, study: str) -> Iterator[Row]:
-        """Yield each row of ``models`` as soon as all sites have judged its model, until the study is finished.
+        """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.
 
-        The first row is the first model that the sites judge. This is not version 0 if the study begins with sums of
-        columns. The log says why the study waits, or that the node restarts.
+        The first row is the first evaluated model, which is not version 0 if the study starts with a statistics round.
+        A warning is logged when the study is waiting or the node is restarting.
         """
         newest, said = -1, ""
         for view, lineage in self._looks(study):
             is_over = view.state == "finished"
-            # A model with a successor is already judged, or never will be.
+            # A model with a successor has been evaluated already, or never will be.
             done = lineage if is_over or (lineage and lineage[-1].metrics) else lineage[:-1]
             for entry in done:
                 if entry.version > newest:
@@ -167,7 +165,7 @@ class Node:
             said = waits
 
     def _looks(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
-        """Yield a study's state and models again and again. After the first answer, wait if the node restarts."""
+        """Poll a study's state and lineage forever. After the first response, wait through node restarts."""
         has_answered = is_gone = False
         while True:
             try:
@@ -176,7 +174,7 @@ class Node:
                 if not has_answered:
                     raise
                 if not is_gone:
-                    log.warning("%s; waiting until it does", error)
+                    log.warning("%s; retrying", error)
                 is_gone = True
             else:
                 has_answered, is_gone = True, False
@@ -184,9 +182,9 @@ class Node:
             time.sleep(LOOK_S)
 
     def weights(self, study: str, version: int | None = None) -> dict[str, Any]:
-        """Return a model's tensors by name: PyTorch tensors if torch is imported, else arrays.
+        """Return a model's tensors by name: PyTorch tensors if torch is imported, otherwise NumPy arrays.
 
-        ``version``: by default the best judged one, or the first one if none is judged yet.
+        ``version`` defaults to the best evaluated model, or to the latest model if none has been evaluated.
         """
         if version is None:
             view = self._api.study(study).view
