@@ -1,1 +1,1 @@
-"""PyTorch lives here: the network, the data, the training loop."""
+"""The built-in PyTorch trainer: tasks, data loading, local training, evaluation and differential privacy."""

@@ -1,8 +1,8 @@
-"""Which studies this site has approved: files that only its operator can write, and not the node (invariant 16).
+"""A site's study approvals, stored as files that the operator can write but the node cannot (invariant 16).
 
-    approved/<64 hex digits>      the digest of a study; in the file: its name, who approved it, and when
+    approved/<64 hex digits>      named by the study's digest; contains its name, the approver and the time
 
-They lie beside the node's configuration, where the services may read but not write.
+The directory is next to the node's configuration, which is read-only for the services.
 """
 
 import contextlib
@@ -24,16 +24,16 @@ class Approvals:
     """The studies that a site's operator has approved for its data."""
 
     def __init__(self, folder: Path, accept: Literal["ask", "all"]) -> None:
-        """``folder``: where the node's configuration lies; ``accept``: its ``studies.accept``."""
+        """``directory`` contains the node's configuration; ``accept`` is its ``studies.accept`` setting."""
         self._folder = folder / FOLDER
         self._accept = accept
 
     def require(self, study: Study) -> None:
-        """Raise OperatorError unless this very study is approved, with every setting in it."""
+        """Raise OperatorError unless the study is approved with exactly these settings."""
         if self._accept == "ask" and not self._file(study).is_file():
             name = study.name
             raise OperatorError(
-                f"this site has not approved the study {name}; look at it (p2pfl-node study show {name}), then "
+                f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
                 f"p2pfl-node study approve {name}"
             )
 
@@ -44,11 +44,11 @@ class Approvals:
         now = datetime.now(UTC).isoformat(timespec="seconds")
         with self._changing():
             self._folder.mkdir(exist_ok=True)
-            self._folder.chmod(0o755)  # the trainer must read it, whatever the operator's umask is
+            self._folder.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
             write_atomically(self._file(study), f"{study.name}, approved by {who}, {now}\n".encode(), 0o644)
 
     def remove(self, study: Study) -> None:
-        """Take an approval back, if there is one. Raises OperatorError."""
+        """Revoke a study's approval, if it has one. Raises OperatorError."""
         with self._changing():
             if self._file(study).exists():
                 remove_durably(self._file(study))
@@ -71,7 +71,7 @@ class Approvals:
 
 
 def approver() -> str:
-    """Return the user who runs this program, for the record."""
+    """Return the name of the invoking user (the original user under sudo), for the approval record."""
     try:
         return os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
     except KeyError:

@@ -1,7 +1,7 @@
-"""The state of a training as bytes, and back: the weights, the optimizer's state, and how far the training has come.
+"""Training checkpoints: capturing and restoring weights, optimizer state and progress, and storing them durably.
 
-The order of the samples isn't stored: it follows from seed, round, epoch and shard. So a training that goes on from
-a checkpoint ends with the same bytes as one that was never interrupted.
+The sample order is not stored, because it is derived from the seed, round, epoch and shard. A run that resumes from a
+checkpoint therefore produces the same bytes as an uninterrupted one.
 """
 
 import hashlib
@@ -30,13 +30,13 @@ from appliance.trainer.task import Task
 
 
 class TrainingState(Struct, frozen=True):
-    """A training between two mini-batches.
+    """A snapshot of a training run between two mini-batches.
 
     Attributes:
-        epoch: the current epoch, from 0.
-        batches: how many mini-batches of this epoch are done.
-        tensors: safetensors bytes: ``model.NAME`` for the network's tensors, ``steps.NAME`` for the optimizer's. Other
-            types than float32 keep their bytes, see ``_packed``. With Adam, three times the model's size.
+        epoch: the current epoch, zero-based.
+        batches: the number of completed mini-batches in this epoch.
+        tensors: safetensors bytes, with ``model.NAME`` for the network and ``steps.NAME`` for the optimizer. For dtypes
+            other than float32, see ``_pack_tensor``. With Adam, this is three times the size of the model.
     """
 
     epoch: int
@@ -46,31 +46,31 @@ class TrainingState(Struct, frozen=True):
 
 _MODEL, _STEPS = "model.", "steps."
 _AS = "\0"
-"""A character that is in no name of a PyTorch tensor."""
+"""Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
 
 SaveState = Callable[[Callable[[], TrainingState]], None]
-"""Is called after each mini-batch, in training's thread, with a function that captures the state during the call."""
+"""Called on the training thread after each mini-batch, with a capture function that is valid only during the call."""
 
 
 def origin(settings: Training, threads: int, device: str, samples: Digest, plan: PrivacyPlan | None = None) -> Digest:
-    """Return a digest of everything that a training's result depends on, except its round and its base model.
+    """Return a digest of all inputs that determine a run's result, except the round and the base model.
 
     Args:
-        samples: from ``samples_digest``.
-        plan: the plan of the noise, if the study has a privacy budget.
+        samples: the result of ``samples_digest``.
+        plan: the privacy plan, if the study has a privacy budget.
     """
     return digest_of(msgspec.json.encode((settings, threads, device, samples, plan)))
 
 
 def samples_digest(task: Task, fingerprint: str) -> Digest:
-    """Return a digest of a task and of all rows that this site learns from."""
+    """Return a digest of the task and this site's training set."""
     content = hashlib.sha256(msgspec.json.encode((fingerprint, task.shard)))
     content.update(task.training.digest())
     return f"sha256:{content.hexdigest()}"
 
 
 def capture(network: Network, steps: LocalOptimizer, epoch: int, batches: int) -> TrainingState:
-    """Return the state, with a copy of all tensors."""
+    """Return a snapshot of the network and the optimizer. All tensors are copied."""
     tensors = {
         **{f"{_MODEL}{name}": tensor for name, tensor in network.state().items()},
         **{f"{_STEPS}{name}": tensor for name, tensor in steps.state().items()},
@@ -81,7 +81,7 @@ def capture(network: Network, steps: LocalOptimizer, epoch: int, batches: int) -
 
 
 def _packed(name: str, tensor: Tensor) -> tuple[str, Array]:
-    """Return a tensor as float32. Another type's bytes stay as they are, and its name says the type and the shape."""
+    """Return a tensor as a float32 array. Other dtypes are reinterpreted, with dtype and shape appended to the name."""
     if tensor.dtype == torch.float32:
         return name, tensor.numpy()
     content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
@@ -103,7 +103,7 @@ def _unpacked(name: str, array: Array) -> tuple[str, Tensor]:
 
 
 def restore(state: TrainingState, network: Network, steps: LocalOptimizer) -> None:
-    """Load a captured state into a network and its optimizer. Raises RemoteError if it doesn't fit them."""
+    """Load a snapshot into a network and its optimizer. Raises RemoteError if it does not match them."""
     arrays = parse(state.tensors, layout_of(state.tensors))
     try:
         tensors = dict(_unpacked(name, array) for name, array in arrays.items())
@@ -113,12 +113,9 @@ def restore(state: TrainingState, network: Network, steps: LocalOptimizer) -> No
         )
         network.put(model)
         steps.restore(kept)
-    # PyTorch raises any of these for a state that does not fit.
+    # PyTorch raises any of these for a mismatched state.
     except (KeyError, AttributeError, RuntimeError, TypeError, ValueError, OperatorError) as error:
-        raise RemoteError("the checkpoint is of another network or optimizer") from error
-
-
-# The checkpoint of the current training: at most one, durable, so that a restart loses a few minutes at most.
+        raise RemoteError("the checkpoint belongs to a different network or optimizer") from error
 
 
 _MAGIC = b"p2pfl-node checkpoint 1\n"
@@ -128,11 +125,11 @@ _Count = Annotated[int, Meta(ge=0, lt=2**62)]
 
 
 class TrainingId(Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that a training's result depends on: two trainings with the same id end with the same bytes.
+    """Identifies a training run by its inputs: runs with the same id produce the same bytes.
 
     Attributes:
-        round, base: the round, and the model to start from.
-        origin: a digest of the settings and the shard.
+        round, base: the round and its base model.
+        origin: a digest of the settings and the training data (``config_digest``).
     """
 
     round: Round
@@ -141,11 +138,11 @@ class TrainingId(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CheckpointHeader(Struct, frozen=True, forbid_unknown_fields=True):
-    """Which training a checkpoint is of, and how far the training had come.
+    """The training run that a checkpoint belongs to, and its progress.
 
     Attributes:
-        epoch: the current epoch, from 0.
-        batches: how many mini-batches of this epoch are done.
+        epoch: the current epoch, zero-based.
+        batches: the number of completed mini-batches in this epoch.
     """
 
     training: TrainingId
@@ -157,16 +154,18 @@ _header_decoder = msgspec.msgpack.Decoder(CheckpointHeader)
 
 
 class Checkpoint(Struct, frozen=True):
-    """A header, and the safetensors bytes that belong to it."""
+    """A checkpoint's header and its tensors as safetensors bytes."""
 
     header: CheckpointHeader
     tensors: bytes | memoryview
 
 
 class CheckpointStore:
-    """A file in a folder of its own, which is made if it is missing. Raises StateError.
+    """Durably stores the current run's checkpoint, so that a restart loses at most a few minutes of training.
 
-    The file (``checked``): the header's length, 4 bytes little-endian, and the header as msgpack; the tensors.
+    Uses a dedicated directory, which is created if missing. Methods raise StateError.
+
+    The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -174,17 +173,17 @@ class CheckpointStore:
         open_folder(folder)
 
     def put(self, checkpoint: Checkpoint) -> None:
-        """Replace the checkpoint, durably. Its tensors are not copied."""
+        """Durably replace the checkpoint, without copying its tensors."""
         header = msgspec.msgpack.encode(checkpoint.header)
         start = len(header).to_bytes(_LENGTH_BYTES, "little") + header
         write_checked(self._path, _MAGIC, start, checkpoint.tensors)
 
     def get(self) -> Checkpoint | Absent:
-        """Return the checkpoint. An unreadable one is set aside, and the training begins anew."""
+        """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
         return read_checked(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
 
     def drop(self) -> None:
-        """Remove the checkpoint, durably, if there is one."""
+        """Durably delete the checkpoint, if there is one."""
         remove_durably(self._path)
 
 

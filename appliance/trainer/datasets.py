@@ -1,4 +1,4 @@
-"""A node's shard, from its settings: the digits that ship with the package, or MNIST from a folder."""
+"""Loads a node's shard of an image dataset: the bundled digits, or MNIST from a directory."""
 
 import contextlib
 import hashlib
@@ -13,8 +13,7 @@ import numpy as np
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
 from appliance.storage.files import remove_durably, state_error
-from appliance.trainer import shards as examples
-from appliance.trainer.shards import Examples, Shard, partition
+from appliance.trainer.shards import Examples, Shard, partition, read
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"
 _MNIST_FILES = (
@@ -24,30 +23,31 @@ _MNIST_FILES = (
     "t10k-labels-idx1-ubyte",
 )
 _PREPARE_TIMEOUT_S = 300.0
-"""Reading MNIST takes about three seconds; a network file system may take a while longer."""
+"""Reading MNIST takes about three seconds, and can take much longer on a network file system."""
 
 
 def load(data: Data, cache: Path) -> Shard:
     """Return this node's shard.
 
     Args:
-        data: must be the same on every node except for ``shard``, or the shards overlap.
-        cache: a folder for the shard's file, which the first start writes and later starts read; made if it is missing.
+        data: must be identical on every node except for ``shard``; otherwise the shards overlap.
+        cache: directory in which the shard is cached on first use; created if missing.
 
     Raises:
-        OperatorError: with the key of the settings and the allowed values. StateError if the cache can't be used.
+        OperatorError: the settings are invalid; names the key and the allowed values.
+        StateError: the cache is unusable.
     """
     if data.source == "table":
-        raise OperatorError("data.source is table, and images are read from digits or mnist; task.name may be tabular")
+        raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")
     if data.source == "digits":
-        return Shard(data.shard, *cut_shard(*examples.read(_DIGITS), data))
+        return Shard(data.shard, *cut_shard(*read(_DIGITS), data))
     return _load_mnist(data, cache)
 
 
 def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
-    """Cut many sites' shards out of a data set at once, so that ``load`` finds each in its cache.
+    """Cache the shards of many sites in a single pass over the dataset, for later calls of ``load``.
 
-    To read MNIST takes longer than to learn from a small shard. Raises as ``load`` does.
+    Reading MNIST takes longer than training on a small shard. Raises the same errors as ``load``.
     """
     wanted = [(data, _file_of(data, cache)) for data, cache in sites if data.source == "mnist"]
     if wanted:
@@ -55,7 +55,7 @@ def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
 
 
 def described(data: Data) -> str:
-    """Return the names and SHA-256 of a data set's files: an audit may ask what a model was trained on."""
+    """Return a dataset's path, file count and SHA-256, so that an audit can identify a model's training data."""
     if data.path is None:
         return data.source
     files = sorted(path for path in data.path.rglob("*") if path.is_file()) if data.path.is_dir() else [data.path]
@@ -67,39 +67,39 @@ def described(data: Data) -> str:
 
 
 def require(data: Data) -> None:
-    """Raise OperatorError if the files that ``data`` names are missing."""
+    """Raise OperatorError if the dataset's files are missing."""
     if data.source == "mnist":
         _fingerprint(data.path)
 
 
 def cut_shard(training: Examples, held_out: Examples, data: Data) -> tuple[Examples, Examples]:
-    """Return the training and the held-out examples of this node's shard.
+    """Return the training set and the validation set of this node's shard.
 
-    Raises OperatorError if there are more shards than examples of either kind.
+    Raises OperatorError if there are more shards than examples in either set.
     """
-    for images, use in ((training, "training"), (held_out, "held-out")):
+    for images, use in ((training, "training"), (held_out, "validation")):
         if data.shards > len(images):
             raise OperatorError(
-                f"data.shards is {data.shards}, and {data.source} has only {len(images)} {use} images to share out"
+                f"data.shards is {data.shards}, but {data.source} has only {len(images)} {use} images to partition"
             )
     mine = partition(training.labels, data.shards, data.alpha, data.seed)[data.shard]
-    # Every shards-th: MNIST's first test images are easier than its last ones.
+    # Strided, not contiguous: MNIST's first test images are easier than its last ones.
     return training.take(mine), held_out.take(np.arange(data.shard, len(held_out), data.shards))
 
 
 def _load_mnist(data: Data, cache: Path) -> Shard:
     path = _file_of(data, cache)
-    with contextlib.suppress(OSError, ValueError):  # missing or damaged: prepare it
-        return Shard(data.shard, *examples.read(path))
+    with contextlib.suppress(OSError, ValueError):  # missing or corrupt: prepare it again
+        return Shard(data.shard, *read(path))
     _prepare([(data, path)])
     for old in cache.glob("shard-*.safetensors"):
         if old != path:
             remove_durably(old)
-    return Shard(data.shard, *examples.read(path))
+    return Shard(data.shard, *read(path))
 
 
 def _file_of(data: Data, cache: Path) -> Path:
-    """Return the path of a shard's file, in a folder that is made if it is missing."""
+    """Return the path of a shard's cache file, creating the cache directory if needed."""
     key = hashlib.sha256(msgspec.json.encode(data, enc_hook=str) + _fingerprint(data.path)).hexdigest()
     try:
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -109,12 +109,12 @@ def _file_of(data: Data, cache: Path) -> Path:
 
 
 def _fingerprint(folder: Path | None) -> bytes:
-    """Return the sizes and times of MNIST's files, so that no outdated shard is used.
+    """Return the sizes and modification times of the MNIST files, which invalidate stale cache entries.
 
-    Raises OperatorError if they are missing, even while the cache could still replace them.
+    Raises OperatorError if the files are missing, even if the shard is cached.
     """
     if folder is None:
-        raise OperatorError("data.path is missing; source mnist needs the folder that holds MNIST/raw")
+        raise OperatorError("data.path is missing; source mnist needs the directory that contains MNIST/raw")
     raw = folder / "MNIST" / "raw"
     facts = []
     for name in _MNIST_FILES:
@@ -123,19 +123,19 @@ def _fingerprint(folder: Path | None) -> bytes:
         except OSError as error:
             raise OperatorError(
                 f"data.path: {raw / name} can't be read ({error.strerror}); "
-                "data.path must be a folder with the four uncompressed IDX files of MNIST in MNIST/raw"
+                "data.path must be a directory with the four uncompressed IDX files of MNIST in MNIST/raw"
             ) from None
         facts.append(f"{name} {status.st_size} {status.st_mtime_ns}")
     return "\n".join(facts).encode()
 
 
 def _prepare(shards: Sequence[tuple[Data, Path]]) -> None:
-    """Run ``appliance.trainer.prepare`` in a process of its own, whose memory is gone when it ends."""
+    """Run ``appliance.trainer.prepare`` in a subprocess, so that the full dataset's memory is released afterwards."""
     wanted = [part for data, path in shards for part in (msgspec.json.encode(data, enc_hook=str).decode(), str(path))]
-    # -P: never import from the folder that the daemon happens to run in.
+    # -P: never import from the daemon's working directory.
     command = [sys.executable, "-P", "-m", "appliance.trainer.prepare", *wanted]
     try:
-        child = subprocess.run(  # noqa: S603 - this program itself, and no shell
+        child = subprocess.run(  # noqa: S603 - runs this interpreter, without a shell
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_PREPARE_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""Which device a node trains on."""
+"""Selection of the training device."""
 
 import torch
 
@@ -7,11 +7,11 @@ from appliance.common.settings import Machine
 
 
 def device_of(settings: Machine) -> torch.device:
-    """Return the device that ``trainer.device`` names. Raises OperatorError if this machine doesn't have it."""
+    """Return the device configured in ``trainer.device``. Raises OperatorError if it is unavailable."""
     if settings.device == "cpu":
         return torch.device("cpu")
     if torch.cuda.is_available():
         return torch.device("cuda")
     if settings.device == "cuda":
-        raise OperatorError("trainer.device is cuda, and PyTorch finds no CUDA device; auto takes the CPU then")
+        raise OperatorError("trainer.device is cuda, but PyTorch finds no CUDA device; auto falls back to the CPU")
     return torch.device("cpu")

@@ -1,4 +1,4 @@
-"""A committed model as a program that runs without this package: ``torch.export``, for serving."""
+"""Exports a committed model with ``torch.export``, for serving without this package."""
 
 import io
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ from appliance.trainer.task import Samples, Task
 TORCH_VERSION = str(torch.__version__)
 
 _CHECKED_WITH = (1, 2, 7)
-"""Batch sizes for checking the program."""
+"""Batch sizes with which the exported program is verified."""
 _LARGEST_BATCH = 2**40
 """Without an upper bound, PyTorch 2.5 can't export a slice of a batch."""
 
@@ -24,40 +24,39 @@ _LARGEST_BATCH = 2**40
 def program_of(
     task: Task, model: bytes, notes: Mapping[str, str], seed: int = 0, own: PersonalizedModel | None = None
 ) -> bytes:
-    """Return a .pt2 file with a program that takes a batch of rows, as the task's data has them, and returns answers.
+    """Return a .pt2 archive whose program maps a batch of raw features to predictions.
 
-    Batches may have any size. What ``Task.inputs`` does with the rows, such as scaling, is part of the program.
+    The batch dimension is dynamic. The preprocessing of ``Task.inputs``, such as scaling, is part of the program.
 
-    The file is meant for other people, so it holds no row of this site and no path of this machine.
+    The archive is meant to be shared, so it contains neither this site's samples nor local paths.
 
-    To check the program, it is loaded again from these bytes, and must give the network's answers for held-out rows.
-    Loading unpickles parts of the file. That is safe here, because this process has made the bytes itself (invariant
-    8).
+    The program is verified by reloading it and comparing its outputs with the network's on validation samples. Loading
+    unpickles parts of the archive, which is safe because this process has just produced the bytes (invariant 8).
 
     Args:
-        task: whose network it is.
+        task: provides the network.
         model: safetensors bytes.
-        notes: texts by file name, which are stored in the archive beside the program.
-        seed: the study's.
-        own: this site's own model, which then has its part in the program's answers.
+        extra_files: text files by name, stored in the archive next to the program.
+        seed: the study's seed.
+        personalized: this site's local model, which is ensembled with ``model``.
 
     Raises:
-        RemoteError: the model is not of the network's layout.
-        OperatorError: the network can't be exported, holds this site's rows, or answers differently as a program.
+        RemoteError: the model does not match the network's layout.
+        OperatorError: the export fails, would contain this site's samples, or changes the predictions.
     """
     answers = Network(task, seed).load(model)
     if own is not None:
         own_network = network_of(own.kind, own.model, Network(task, seed).load)
         answers = EnsembleModule(answers, own_network, own.part)
     network = _Program(task, answers).train(mode=False)
-    # Zeros, because the file stores the example. With an example of one row, a batch would always have to be one.
+    # Zeros, because the archive stores the example. An example of one sample would fix the batch size at 1.
     example = torch.zeros_like(_rows(task, 3))
     try:
         # The default of ``strict`` depends on PyTorch's version.
         shapes = ({0: Dim("batch", max=_LARGEST_BATCH)},)
         program = torch.export.export(network, (example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
-        # PyTorch raises many classes of errors for a plug-in's network that it can't export.
+        # PyTorch raises many exception types for networks that it can't export.
         first_line = next(iter(str(error).splitlines()), type(error).__name__)
         raise OperatorError(f"torch.export can't export the network of the task {task.name}: {first_line}") from error
     _require_no_rows(task, program)
@@ -69,14 +68,14 @@ def program_of(
     with torch.inference_mode():
         for inputs in (_rows(task, size) for size in _CHECKED_WITH):
             if not torch.allclose(again(inputs), network(inputs), rtol=1e-5, atol=1e-6):
-                raise OperatorError("the exported program does not say what the network says; nothing was written")
+                raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
     return content
 
 
 def _require_no_rows(task: Task, program: ExportedProgram) -> None:
-    """Raise OperatorError if a tensor of the program is a view of the task's rows.
+    """Raise OperatorError if a tensor of the program shares storage with the task's samples.
 
-    PyTorch saves the whole storage of a view, so even a single number would take all rows along.
+    PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
     in_memory = [rows for rows in (task.training, task.held_out) if isinstance(rows, Samples)]
     data = [_addresses(tensor) for rows in in_memory for tensor in (rows.features, rows.targets)]
@@ -85,8 +84,8 @@ def _require_no_rows(task: Task, program: ExportedProgram) -> None:
             start, end = _addresses(tensor)
             if any(max(start, first) < min(end, last) for first, last in data):
                 raise OperatorError(
-                    f"the task {task.name} uses a part of this site's rows as the tensor {name}, so the file would "
-                    "contain them; nothing was written"
+                    f"the task {task.name} uses a view of this site's data as the tensor {name}, so the file would "
+                    "contain the data; nothing was written"
                 )
 
 
@@ -96,7 +95,7 @@ def _addresses(tensor: Tensor) -> tuple[int, int]:
 
 
 def _remove_stack_traces(program: ExportedProgram) -> None:
-    """Remove this machine's paths and source lines, also from nested graphs such as those of ``torch.no_grad``."""
+    """Remove local paths and source lines, including those in nested graphs such as ``torch.no_grad`` blocks."""
     for module in program.graph_module.modules():
         if isinstance(module, GraphModule):
             for node in module.graph.nodes:
@@ -104,7 +103,7 @@ def _remove_stack_traces(program: ExportedProgram) -> None:
 
 
 def _rows(task: Task, count: int) -> torch.Tensor:
-    """Return ``count`` held-out rows."""
+    """Return the features of ``count`` validation samples, repeating samples if there are too few."""
     places = torch.arange(count) % len(task.held_out)
     features, _ = next(iter(task.held_out.batches([places])))
     return features

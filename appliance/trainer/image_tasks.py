@@ -1,4 +1,4 @@
-"""The two tasks for images of 28x28 pixels and ten classes: the paper's network, and a small convolutional one."""
+"""The built-in tasks for 28x28 images in ten classes: ``ann`` (the paper's MLP) and ``cnn`` (a small CNN)."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,11 +14,9 @@ from appliance.trainer import datasets
 from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.task import Samples, Task
 
-# The paper's network: 784 inputs -> 128 -> 2096 -> 10, ReLU between; 391,834 parameters.
-
 
 class Ann(nn.Module):
-    """A multilayer perceptron for images of 28x28 pixels and ten classes."""
+    """The paper's multilayer perceptron: 784 -> 128 -> 2096 -> 10 with ReLU activations; 391,834 parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,18 +25,15 @@ class Ann(nn.Module):
         self.output = nn.Linear(2096, 10)
 
     def forward(self, images: Tensor) -> Tensor:
-        """Return the logits, float32 [batch, 10], of float32 pixels from 0 to 1 of shape [batch, 28, 28]."""
+        """Map float32 images [batch, 28, 28] with values in [0, 1] to logits [batch, 10]."""
         hidden = functional.relu(self.hidden1(torch.flatten(images, 1)), inplace=True)
         hidden = functional.relu(self.hidden2(hidden), inplace=True)
         logits: Tensor = self.output(hidden)
         return logits
 
 
-# A small convolutional network for images: 784 pixels -> 8 and 16 channels of 3x3 -> 64 -> 10; 52,138 parameters.
-
-
 class Cnn(nn.Module):
-    """Two convolutions, each with max pooling, and two linear layers; for images of 28x28 pixels and ten classes."""
+    """Two 3x3 convolutions (8 and 16 channels) with max pooling, then linear layers (64, 10); 52,138 parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +43,7 @@ class Cnn(nn.Module):
         self.output = nn.Linear(64, 10)
 
     def forward(self, images: Tensor) -> Tensor:
-        """Return the logits, float32 [batch, 10], of float32 pixels from 0 to 1 of shape [batch, 28, 28]."""
+        """Map float32 images [batch, 28, 28] with values in [0, 1] to logits [batch, 10]."""
         found = functional.max_pool2d(functional.relu(self.convolution1(images.unsqueeze(1))), 2)
         found = functional.max_pool2d(functional.relu(self.convolution2(found)), 2)
         logits: Tensor = self.output(functional.relu(self.hidden(torch.flatten(found, 1))))
@@ -59,9 +54,9 @@ _PIXEL = 1 / 255
 
 
 class ImageTask(Task):
-    """Classifies uint8 images [samples, 28, 28]: a quarter of float32's memory.
+    """Classifies images [samples, 28, 28], which are stored as uint8 to use a quarter of the memory of float32.
 
-    A batch becomes float32 when it is used, which costs nothing that can be measured.
+    Each batch is converted to float32 on use, at no measurable cost.
     """
 
     classes = 10
@@ -70,37 +65,37 @@ class ImageTask(Task):
         super().__init__(_samples(shard.training), _samples(shard.held_out), shard=shard.number)
 
     def inputs(self, features: Tensor) -> Tensor:
-        """Return float32 pixels from 0 to 1, [batch, 28, 28]."""
+        """Scale the pixels to float32 in [0, 1]."""
         return features * _PIXEL
 
 
 class AnnTask(ImageTask):
-    """The paper's task."""
+    """Image classification with the paper's multilayer perceptron."""
 
     name = "ann"
 
     def network(self) -> nn.Module:
-        """As ``Task.network``."""
+        """Return a new ``Ann``."""
         return Ann()
 
 
 class CnnTask(ImageTask):
-    """A convolutional network with an eighth of the paper's parameters."""
+    """Image classification with a CNN that has an eighth of the parameters of ``Ann``."""
 
     name = "cnn"
 
     def network(self) -> nn.Module:
-        """As ``Task.network``."""
+        """Return a new ``Cnn``."""
         return Cnn()
 
 
 def ann(data: Data, options: Mapping[str, object], cache: Path) -> Task:
-    """Make the task ``ann``. Raises OperatorError."""
+    """Create the task ``ann``. Raises OperatorError."""
     return AnnTask(_shard("ann", data, options, cache))
 
 
 def cnn(data: Data, options: Mapping[str, object], cache: Path) -> Task:
-    """Make the task ``cnn``. Raises OperatorError."""
+    """Create the task ``cnn``. Raises OperatorError."""
     return CnnTask(_shard("cnn", data, options, cache))
 
 
@@ -111,5 +106,5 @@ def _shard(name: str, data: Data, options: Mapping[str, object], cache: Path) ->
 
 
 def _samples(examples: Examples) -> Samples:
-    """Return the images without a copy, and the labels as int64, which cross entropy needs."""
+    """Wrap the images without copying them, and convert the labels to int64 for cross entropy."""
     return Samples(torch.from_numpy(examples.images), torch.from_numpy(examples.labels.astype(np.int64)))

@@ -1,11 +1,11 @@
-"""Describes a library that can't be imported, so that nobody looks for the cause in the data."""
+"""Operator messages for import errors, which might otherwise be mistaken for problems with the data."""
 
 _DISTRIBUTIONS = {"dp_accounting": "dp-accounting"}
-"""The trainer's own dependencies whose name for pip differs from their module's."""
+"""PyPI names of the trainer's dependencies, where they differ from the module name."""
 
 
 def import_problem(error: ImportError) -> str:
-    """Return one sentence for the operator."""
+    """Return a one-sentence description of the error, with a remedy."""
     if isinstance(error, ModuleNotFoundError) and error.name and "." not in error.name:
         name = _DISTRIBUTIONS.get(error.name, error.name)
         return f"the library {name} is not installed; install it in the Python environment of the trainer"

@@ -1,8 +1,8 @@
-"""Optimizers: the product's own Adam, or any optimizer of ``torch.optim``.
+"""Local optimizers: a lightweight built-in Adam, an adapter for ``torch.optim``, and the FedProx proximal term.
 
-``torch.optim.Adam(fused=True)`` calls the same kernel as this Adam; the tests hold the two together bit for bit. But
-the first optimizer made from ``torch.optim`` imports the compiler (torch._dynamo, torch._inductor, sympy: 800 modules,
-75 MB resident, over a second). That is too much for a trainer that runs in 400 MB.
+The built-in Adam calls the same kernel as ``torch.optim.Adam(fused=True)``, and tests check that both agree bit for
+bit. It exists because creating a ``torch.optim`` optimizer imports the compiler (torch._dynamo, torch._inductor, sympy:
+800 modules, 75 MB resident, over a second), which is too much for a trainer that runs in 400 MB.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,30 +15,30 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 Gradients = Sequence[Tensor | None]
-"""One for each parameter; None if the batch did not use the parameter."""
+"""One gradient per parameter; None for a parameter that the batch did not use."""
 
 
 class LocalOptimizer(Protocol):
-    """An optimizer: changes the parameters in place."""
+    """An optimizer that updates the parameters in place."""
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
-        """Take a step; ``rate``: a factor for the learning rate."""
+        """Perform one step, with the learning rate multiplied by ``lr_factor``."""
 
     def state(self) -> dict[str, Tensor]:
-        """Return everything that the optimizer keeps from step to step, by name."""
+        """Return the optimizer's state as named tensors."""
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from a state that ``state`` returned, for an optimizer made in the same way."""
+        """Load the ``state_dict`` of an identically configured optimizer."""
 
 
 class Adam:
-    """Kingma and Ba 2015, with the paper's settings: beta 0.9 and 0.999, epsilon 1e-8, no weight decay.
+    """Adam (Kingma and Ba 2015) with the paper's defaults: betas 0.9 and 0.999, epsilon 1e-8, no weight decay.
 
-    Memory: two moments, so twice the parameters' bytes.
+    The two moment estimates take twice the memory of the parameters.
     """
 
     def __init__(self, parameters: Sequence[Tensor], learning_rate: float) -> None:
-        # Detached tensors share the parameters' memory and may be changed in place without leaving a trace in autograd.
+        # Detached tensors share the parameters' storage, and autograd does not record in-place updates to them.
         self._parameters = [parameter.detach() for parameter in parameters]
         self._first = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._second = [torch.zeros_like(parameter) for parameter in self._parameters]
@@ -46,18 +46,18 @@ class Adam:
         self._learning_rate = learning_rate
 
     def state(self) -> dict[str, Tensor]:
-        """As ``LocalOptimizer.state``: each parameter's step count (``count.N``) and moments (``first.N``, ``second.N``)."""
+        """Return each parameter's step count (``count.N``) and moment estimates (``first.N``, ``second.N``)."""
         all_ = {"count": self._counts, "first": self._first, "second": self._second}
         return {f"{name}.{number}": tensor for name, kept in all_.items() for number, tensor in enumerate(kept)}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """As ``LocalOptimizer.restore``."""
+        """See ``LocalOptimizer.load_state_dict``."""
         for name, tensor in self.state().items():
             tensor.copy_(state[name])
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
-        """As ``LocalOptimizer.step``. A parameter without a gradient stays as it is, and so do its moments."""
-        # CUDA's kernel refuses tensors of several devices or dtypes in one call.
+        """Perform one step. Parameters without a gradient, and their moments, are left unchanged."""
+        # The CUDA kernel rejects mixed devices or dtypes in one call.
         groups: dict[tuple[torch.device, torch.dtype], dict[int, Tensor]] = {}
         for place, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
             if gradient is not None:
@@ -88,7 +88,7 @@ class Adam:
 
 
 class TorchOptimizer:
-    """An optimizer of ``torch.optim``, as a task has made it."""
+    """Adapts a task's ``torch.optim`` optimizer to ``LocalOptimizer``."""
 
     def __init__(self, optimizer: "Optimizer", parameters: Sequence[nn.Parameter]) -> None:
         self._optimizer = optimizer
@@ -96,7 +96,7 @@ class TorchOptimizer:
         self._rates = [group["lr"] for group in optimizer.param_groups]
 
     def step(self, gradients: Gradients, rate: float = 1.0) -> None:
-        """As ``LocalOptimizer.step``."""
+        """See ``LocalOptimizer.step``."""
         for group, learning_rate in zip(self._optimizer.param_groups, self._rates, strict=True):
             group["lr"] = learning_rate * rate
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
@@ -105,7 +105,7 @@ class TorchOptimizer:
         self._optimizer.zero_grad(set_to_none=True)
 
     def state(self) -> dict[str, Tensor]:
-        """As ``LocalOptimizer.state``: all numbers and tensors that the optimizer keeps for each parameter."""
+        """Return the numeric and tensor entries of the optimizer's per-parameter state."""
         found = self._optimizer.state_dict()["state"]
         return {
             f"{number}.{name}": torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64)
@@ -115,7 +115,7 @@ class TorchOptimizer:
         }
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """As ``LocalOptimizer.restore``."""
+        """See ``LocalOptimizer.load_state_dict``."""
         kept: dict[int, dict[str, Any]] = {}
         for place, tensor in state.items():
             number, _, name = place.partition(".")
@@ -123,14 +123,12 @@ class TorchOptimizer:
         self._optimizer.load_state_dict({**self._optimizer.state_dict(), "state": kept})
 
 
-# FedProx (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", Algorithm 2), on the site's side.
-#
-# Each step minimises the loss plus ``mu / 2 * ||w - base||^2``, whose gradient is ``mu * (w - base)``. If the sites' rows
-# differ, this keeps a site's model near the base in each round.
-
-
 class Proximal:
-    """Pulls the weights back to those that the training began with. Needs a copy of them, unless ``mu`` is 0."""
+    """The proximal term of FedProx (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", Algorithm 2).
+
+    Each step minimizes the loss plus ``mu / 2 * ||w - base||^2``, whose gradient is ``mu * (w - base)``. With non-IID
+    data, this keeps a site's weights close to the round's base model. Holds a copy of the weights unless ``mu`` is 0.
+    """
 
     def __init__(self, parameters: Sequence[Tensor], mu: float) -> None:
         self._mu = mu
@@ -138,7 +136,7 @@ class Proximal:
         self._base = [parameter.clone() for parameter in self._parameters] if mu else []
 
     def add_to(self, gradients: Gradients) -> Gradients:
-        """Return new gradients with the pull added. Changes none in place: two gradients may be one tensor."""
+        """Return the gradients plus the proximal term's. Not in place, because two gradients may be the same tensor."""
         if not self._mu:
             return gradients
         moved = torch._foreach_sub(self._parameters, self._base)

@@ -1,8 +1,8 @@
-"""Cut shards out of a data set, once, into files: ``python -m appliance.trainer.prepare JSON FILE [JSON FILE ...]``.
+"""Writes shards of a dataset to cache files: ``python -m appliance.trainer.prepare JSON FILE [JSON FILE ...]``.
 
-This is a process of its own, so that the whole data set's memory is free again when it ends. The trainer then reads its
-file only. JSON is the ``data`` section of the settings. On a mistake of the operator's: exit status 1 and one sentence
-on standard error.
+This runs as a separate process so that the memory of the full dataset is released afterwards; the trainer reads only
+its own shard. JSON is the ``data`` section of the settings. An operator error gives exit status 1 and one line on
+standard error.
 """
 
 import functools
@@ -22,7 +22,7 @@ from appliance.trainer.shards import Examples, encode
 
 
 def main() -> int:
-    """Do what the command line says and return the exit status."""
+    """Prepare the shards given on the command line, and return the exit status."""
     try:
         prepare(
             [
@@ -37,7 +37,7 @@ def main() -> int:
 
 
 def prepare(shards: Sequence[tuple[Data, Path]]) -> None:
-    """Write the shard that each ``data`` speaks of, atomically. Raises OperatorError."""
+    """Atomically write each shard to its path. Raises OperatorError."""
     read = functools.cache(_read_mnist)
     for data, target in shards:
         training, held_out = (read(data.path, train=train) for train in (True, False))
@@ -49,7 +49,7 @@ def _read_mnist(path: Path | None, *, train: bool) -> Examples:
     try:
         return Examples(_read_idx(f"{part}-images-idx3-ubyte", 3), _read_idx(f"{part}-labels-idx1-ubyte", 1))
     except (OSError, ValueError) as error:
-        raise OperatorError(f"data.path: {path} holds no MNIST that can be read: {error}") from None
+        raise OperatorError(f"data.path: can't read MNIST from {path}: {error}") from None
 
 
 def _read_idx(file: str, dimensions: int) -> NDArray[np.uint8]:

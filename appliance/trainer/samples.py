@@ -1,4 +1,4 @@
-"""The rows that a task trains on or is judged by: in memory, or read when they are needed."""
+"""Datasets for training and evaluation, either held in memory or loaded lazily."""
 
 import hashlib
 import random
@@ -11,36 +11,36 @@ import torch
 from torch import Tensor
 
 Batch = tuple[Tensor, Tensor]
-"""Features, as ``Task.inputs`` takes them, and targets, as ``Task.loss`` does."""
+"""Features for ``Task.inputs`` and targets for ``Task.loss``."""
 
 
 def split(places: Tensor, size: int) -> list[Tensor]:
-    """Return places in parts of at most this size, in their order."""
+    """Split indices into consecutive batches of at most ``size``."""
     return [places[start : start + size] for start in range(0, len(places), size)]
 
 
 class Rows(Protocol):
-    """Rows by their places, from 0."""
+    """A dataset that is read in batches by zero-based index."""
 
     def __len__(self) -> int: ...
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
-        """Yield the rows at these places, one batch for each tensor of them.
+        """Yield one batch for each tensor of indices in ``places``.
 
-        ``seed``: for random numbers that are drawn while the first batch is read; each further batch has the next seed.
+        ``seed`` seeds any randomness in loading the first batch, and is incremented for each further batch.
         """
 
     def digest(self) -> bytes:
-        """Return a digest of the rows: a training can't be resumed with other rows than it began with."""
+        """Return a digest of the data, which prevents resuming a training run on different data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """Rows in memory.
+    """An in-memory dataset.
 
     Attributes:
-        features: [rows, ...] of any dtype; ``Task.inputs`` turns a batch of them into the network's inputs.
-        targets: [rows, ...], as ``Task.loss`` takes a batch of them.
+        features: [samples, ...] of any dtype; ``Task.inputs`` converts a batch of them to network inputs.
+        targets: [samples, ...], in the form that ``Task.loss`` expects.
     """
 
     features: Tensor
@@ -53,13 +53,13 @@ class Samples:
     def __len__(self) -> int:
         return len(self.targets)
 
-    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:  # noqa: ARG002 - nothing is drawn
-        """As ``Rows.batches``."""
+    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:  # noqa: ARG002 - no randomness
+        """See ``Rows.batches``."""
         for chosen in places:
             yield self.features.index_select(0, chosen), self.targets.index_select(0, chosen)
 
     def digest(self) -> bytes:
-        """As ``Rows.digest``."""
+        """Return the SHA-256 of the features and targets."""
         content = hashlib.sha256()
         for tensor in (self.features, self.targets):
             # As integers of the same size, because NumPy has neither bfloat16 nor the 8-bit floats.
@@ -69,19 +69,19 @@ class Samples:
 
 
 class Stored:
-    """Rows of any map-style dataset, read when they are needed: for data that is augmented, or larger than memory.
+    """Wraps a map-style dataset and loads it lazily, for data that is augmented or does not fit in memory.
 
-    Augmentation may use the random generators of PyTorch, NumPy and Python: a training that is repeated, or resumed
-    after a break, draws the same numbers.
+    Augmentation may use the global random generators of PyTorch, NumPy and Python. They are seeded per batch, so a
+    repeated or resumed run draws the same numbers.
 
     Args:
-        dataset: has a length, and ``dataset[place]`` is (features, target).
-        workers: processes that read ahead; 0: the rows are read by the process that trains.
+        dataset: supports ``len``, and ``dataset[index]`` returns (features, target).
+        workers: the number of prefetching processes; 0 loads in the training process.
     """
 
     def __init__(self, dataset: Any, workers: int = 0) -> None:
         if not len(dataset):
-            raise ValueError("the dataset has no rows")
+            raise ValueError("the dataset is empty")
         self._dataset = dataset
         self._workers = workers
 
@@ -89,22 +89,22 @@ class Stored:
         return len(self._dataset)
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
-        """As ``Rows.batches``."""
+        """See ``Rows.batches``."""
         from torch.utils.data import DataLoader  # noqa: PLC0415 - few tasks need it
 
-        # To the loader, a whole batch is one sample: so the process that reads a batch gets its seed, too.
+        # The loader treats a whole batch as one item, so the worker that loads a batch also receives its seed.
         batches: Any = _Batches(self._dataset)
         order = [(number, chosen.tolist()) for number, chosen in enumerate(places, start=seed)]
         for features, targets in DataLoader(batches, sampler=order, batch_size=None, num_workers=self._workers):
             yield features, torch.as_tensor(targets)
 
     def digest(self) -> bytes:
-        """As ``Rows.digest``, but only of the dataset's class and length: to read all rows may take hours."""
+        """Return a digest of the dataset's class name and length only, since reading all samples may take hours."""
         return hashlib.sha256(f"{type(self._dataset).__qualname__} {len(self)}".encode()).digest()
 
 
 class _Batches:
-    """The batches of a dataset, by their seed and their places."""
+    """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset

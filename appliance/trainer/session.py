@@ -1,4 +1,4 @@
-"""Trains a study for the node's rounds: goes on from a checkpoint, and reports progress."""
+"""Executes the node's work orders for one study, with checkpointing and progress reports."""
 
 import logging
 import threading
@@ -23,10 +23,10 @@ from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
 
 TELL_EVERY_S = 0.25
-"""How often the node is asked whether the training is still needed."""
+"""Interval between progress reports. The node's reply says whether to continue."""
 
 _Tell = Callable[[float, str], Ending]
-"""Takes the share that is done, 0 to 1, and a problem or ""; returns whether and how the training must end."""
+"""Takes the completed fraction and a problem (or ""); returns whether and how training must stop."""
 
 log = logging.getLogger(__name__)
 
@@ -34,27 +34,27 @@ log = logging.getLogger(__name__)
 def trainer_for(
     study: Study, known: Mapping[DataName, Data], machine: Machine, folder: Path, code: Path | None
 ) -> Trainer:
-    """Read this site's data, and make the trainer of a study. The caller has checked that this site approved the study.
+    """Load this site's data and create a study's trainer. The caller must have checked that the study is approved.
 
     Args:
-        known: this site's data sets by name.
-        folder: the trainer's own, for prepared data and for the privacy ledgers.
-        code: the folder with modules that are not installed.
+        datasets: this site's datasets by name.
+        directory: the trainer's state directory, for cached data and privacy ledgers.
+        code_dir: the directory of task modules that are not installed.
 
     Raises:
-        OperatorError: the task, the data or the device can't be used.
-        PrivacyError: this data may only be used with a privacy budget, and the study has none.
+        OperatorError: the task, the data or the device is unusable.
+        PrivacyError: the dataset requires a privacy budget, but the study has none.
     """
     name = study.task.data
     if name not in known:
         raise OperatorError(
             f"this site has no data called {name}, which the study {study.name} needs (known here: "
-            f"{', '.join(sorted(known)) or 'none'}): say in node.toml where it is, under [data.{name}]"
+            f"{', '.join(sorted(known)) or 'none'}): configure it in node.toml, under [data.{name}]"
         )
     limit = known[name].epsilon
     if limit is not None and study.privacy.epsilon is None:
         raise PrivacyError(
-            f"the study {study.name} has no privacy budget, and this site wants one for the data {name} "
+            f"the study {study.name} has no privacy budget, but this site requires one for the data {name} "
             f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
         )
     task = task_loader.load(study.task, known[name], folder / "data", code)
@@ -64,10 +64,10 @@ def trainer_for(
 
 
 class Session:
-    """Works for one study, one round after another.
+    """Executes the work orders of one study, one at a time.
 
     Attributes:
-        own: this site's own model in the study; None if it has none.
+        local_model: this site's local model for the study, if any.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Session:
         tell_every_s: float = TELL_EVERY_S,
         own: LocalModel | None = None,
     ) -> None:
-        """``checkpoint_s``: see ``Machine``; ``folder``: for the checkpoint. Raises StateError."""
+        """``checkpoint_s`` is the checkpoint interval; ``directory`` holds the checkpoint. Raises StateError."""
         self.trainer = trainer
         self.own = own
         self._checkpoint_s = checkpoint_s
@@ -89,18 +89,18 @@ class Session:
         self._tell_every_s = tell_every_s
 
     def do(self, order: WorkOrder, fetch: Callable[[], bytes], tell: _Tell) -> TrainingResult | None:
-        """Do the work that the node asks for, and return the result; None if ``tell`` ended it early.
+        """Execute a work order and return its result, or None if the reply to ``report`` stopped it.
 
-        ``fetch`` returns the base model. The caller must not keep the bytes: they can be as large as everything else
-        together.
+        ``fetch`` returns the base model. The caller must not retain the bytes, which could double the memory use.
 
         Raises:
-            OperatorError: it can't be done. RemoteError: the base is not of this task.
+            OperatorError: the order can't be executed.
+            RemoteError: the base model does not match this task.
         """
         trainer, here = self.trainer, self.trainer.fingerprint
         telling = _Telling(tell, self._clock, self._tell_every_s)
         if order.task not in {"", here}:
-            raise OperatorError(f"the study {order.study.name} learns {order.task}, and the task here is {here}")
+            raise OperatorError(f"the study {order.study.name} uses the task {order.task}, but this site has {here}")
         match order.kind:
             case "first":
                 return TrainingResult(trainer.initial_model(None if order.base is None else fetch()), 0, b"")
@@ -131,11 +131,11 @@ class Session:
         def after_batch(capture: Callable[[], TrainingState]) -> None:
             nonlocal save_at
             ending = telling()
-            # With noise, a repeated training ends with other bytes, and costs budget again. So the last state is kept.
+            # Repeating a DP-SGD run gives different weights and spends budget again, so save its final state too.
             is_due = self._clock() >= save_at or (self.trainer.has_budget and telling.share >= 1.0)
             if checkpoint_s and (ending == "pause" or (not ending and is_due)):
                 telling.problem = self._save(training, capture())
-                # Counted from the end of this save: a slow disk must not take up all the time.
+                # Measured from the end of the save, so that a slow disk can't starve training.
                 save_at = self._clock() + checkpoint_s
 
         try:
@@ -150,11 +150,11 @@ class Session:
             )
         except (OperatorError, RemoteError):
             if checkpoint_s:
-                self._checkpoints.drop()  # the training is repeated, and must not fail from the same state for ever
+                self._checkpoints.drop()  # otherwise every retry could fail from the same state
             raise
 
     def _left_off(self, training: TrainingId) -> TrainingState | None:
-        """Return this training's state from its checkpoint; drop a checkpoint of another training."""
+        """Return this run's checkpointed state, if any. Deletes a checkpoint that belongs to another run."""
         try:
             found = self._checkpoints.get()
             if isinstance(found, Absent):
@@ -165,23 +165,23 @@ class Session:
                 self._checkpoints.drop()
                 return None
         except StateError as error:
-            log.warning("the checkpoint can't be used, so training begins anew: %s", error)
+            log.warning("the checkpoint is unusable, so training starts over: %s", error)
             return None
-        log.info("training for round %d goes on from its checkpoint", training.round, extra={"round": training.round})
+        log.info("resuming training for round %d from its checkpoint", training.round, extra={"round": training.round})
         return TrainingState(found.header.epoch, found.header.batches, found.tensors)
 
     def _save(self, training: TrainingId, state: TrainingState) -> str:
-        """Make the state durable; return the problem if that fails, since training goes on anyway."""
+        """Write a checkpoint; return an error message or an empty string. A failure does not stop training."""
         try:
             self._checkpoints.put(Checkpoint(CheckpointHeader(training, state.epoch, state.batches), state.tensors))
         except StateError as error:
-            log.warning("no checkpoint: %s", error)
+            log.warning("can't write the checkpoint: %s", error)
             return f"checkpoint: {error}"
         return ""
 
 
 class _Telling:
-    """Reports the progress at intervals, and learns in reply whether the work must end early."""
+    """Sends rate-limited progress reports, and sets ``stop`` if a reply ends the work."""
 
     def __init__(self, tell: _Tell, clock: Clock, every_s: float) -> None:
         self._tell = tell
@@ -193,7 +193,7 @@ class _Telling:
         self.stop = threading.Event()
 
     def __call__(self) -> Ending:
-        """Report if it is time; return whether and how the work must end."""
+        """Send a report if one is due; return whether and how the work must stop."""
         if self._clock() < self._at:
             return ""
         ending = self._tell(self.share, self.problem)

@@ -1,4 +1,4 @@
-"""Divides training samples among shards: seeded, disjoint, complete, and no shard empty. Pure."""
+"""IID and Dirichlet (non-IID) partitioning of a dataset, and the file format of image shards. Does not import torch."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,16 +12,16 @@ Indices = NDArray[np.int64]
 
 
 def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed: int) -> list[Indices]:
-    """Divide samples among shards.
+    """Partition samples into disjoint, non-empty shards that cover the dataset.
 
     Args:
         labels: uint8 [samples].
-        shards: how many parts; at most as many as there are samples.
-        alpha: None for IID; else the concentration of the Dirichlet distribution.
-        seed: the same seed gives the same parts.
+        shards: the number of shards, at most the number of samples.
+        alpha: the concentration of the Dirichlet distribution; None for IID.
+        seed: the same seed gives the same partition.
 
     Returns:
-        for each shard the indices of its samples, ascending.
+        The sorted sample indices of each shard.
 
     Raises:
         ValueError: if there are fewer samples than shards.
@@ -34,15 +34,15 @@ def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed:
 
 
 def _iid(samples: int, shards: int, random: np.random.Generator) -> list[Indices]:
-    """Cut a random order into parts that differ by one sample at most."""
+    """Split a random permutation into parts whose sizes differ by at most one."""
     return np.array_split(random.permutation(samples), shards)
 
 
 def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, random: np.random.Generator) -> list[Indices]:
-    """Divide each label by proportions drawn from a symmetric Dirichlet distribution.
+    """Split each class by proportions drawn from a symmetric Dirichlet distribution.
 
-    Source: Yurochkin et al. 2019, "Bayesian Nonparametric Federated Learning of Neural Networks", section 4; Hsu, Qi
-    and Brown 2019 for what alpha does: the smaller, the fewer labels a shard sees.
+    Source: Yurochkin et al. 2019, "Bayesian Nonparametric Federated Learning of Neural Networks", section 4. For the
+    effect of alpha, see Hsu, Qi and Brown 2019: the smaller it is, the fewer classes each shard gets.
     """
     pieces: list[list[Indices]] = [[] for _ in range(shards)]
     for label in np.unique(labels):
@@ -64,14 +64,11 @@ def _proportions(shards: int, alpha: float, random: np.random.Generator) -> NDAr
 
 
 def _fill_empty(parts: list[Indices]) -> list[Indices]:
-    """Give each empty shard one sample of the largest shard: without data, a site could never take part in a round."""
+    """Move one sample from the largest shard to each empty one, since a site without data can't join a round."""
     for empty in (shard for shard, part in enumerate(parts) if part.size == 0):
         largest = max(range(len(parts)), key=lambda shard: parts[shard].size)
         parts[empty], parts[largest] = parts[largest][:1], parts[largest][1:]
     return parts
-
-
-# Labelled images in memory, and the file that holds a node's shard of them. No torch here, and no torchvision.
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +76,8 @@ class Examples:
     """Images and their labels.
 
     Attributes:
-        images: uint8 [samples, 28, 28], 0 is background. A quarter of float32's memory; a batch becomes float32 when
-            it is used, which costs nothing that can be measured.
+        images: uint8 [samples, 28, 28], where 0 is the background. This takes a quarter of the memory of float32, and
+            converting each batch on use has no measurable cost.
         labels: uint8 [samples], 0 to 9.
     """
 
@@ -91,24 +88,24 @@ class Examples:
         right_types = self.images.dtype == self.labels.dtype == np.uint8
         right_shapes = self.labels.ndim == 1 and self.images.shape == (self.labels.size, 28, 28)
         if not right_types or not right_shapes or self.labels.size == 0 or self.labels.max() > 9:
-            raise ValueError("not labelled images of 28x28 bytes")
+            raise ValueError("expected uint8 images of 28x28 pixels with labels from 0 to 9")
 
     def __len__(self) -> int:
         return int(self.labels.size)
 
     def take(self, indices: NDArray[np.int64]) -> "Examples":
-        """Return a copy of the examples at these places, in this order."""
+        """Return a copy of the examples at these indices, in this order."""
         return Examples(self.images[indices], self.labels[indices])
 
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """One node's training examples and held-out examples.
+    """One node's training and validation examples.
 
     Attributes:
-        number: of the shard, from 0.
-        training: this node's own examples.
-        held_out: this node's share of the examples that no node trains on. All shares together make the whole set.
+        number: the zero-based index of the shard.
+        training: this node's training set.
+        held_out: this node's part of the validation set. The parts of all nodes together cover the whole set.
     """
 
     number: int
@@ -117,7 +114,7 @@ class Shard:
 
 
 def encode(training: Examples, held_out: Examples) -> bytes:
-    """Return the safetensors bytes of a shard's file."""
+    """Serialize a shard as safetensors bytes."""
     return safetensors.numpy.save(
         {
             "training.images": training.images,
@@ -129,11 +126,11 @@ def encode(training: Examples, held_out: Examples) -> bytes:
 
 
 def read(path: Path) -> tuple[Examples, Examples]:
-    """Return the training and the held-out examples of a file that ``encode`` made.
+    """Return the training and validation examples from a file written with ``encode_shard``.
 
     Raises:
         OSError: if it can't be read.
-        ValueError: if it is damaged or not a shard's file.
+        ValueError: if it is corrupt or not a shard file.
     """
     try:
         tensors = safetensors.numpy.load(path.read_bytes())
@@ -142,4 +139,4 @@ def read(path: Path) -> tuple[Examples, Examples]:
             Examples(tensors["held_out.images"], tensors["held_out.labels"]),
         )
     except (SafetensorError, KeyError) as error:
-        raise ValueError(f"{path} is not a shard's file: {error}") from None
+        raise ValueError(f"{path} is not a shard file: {error}") from None

@@ -1,4 +1,4 @@
-"""A task's network, and the tensors of it that travel between the sites: the trained ones, each once."""
+"""A task's network and its shared tensors: the trainable parameters and float buffers that sites exchange."""
 
 from collections.abc import Iterable, Mapping
 
@@ -12,30 +12,30 @@ from appliance.site.dtypes import float32_of
 from appliance.trainer.task import Task
 
 _VARIANCE = "running_var"
-"""BatchNorm's name for the variance, whose square root it takes."""
+"""BatchNorm's variance buffer, which must not be negative because its square root is taken."""
 
 
 class Network:
-    """One network, which is reused, because loading pretrained weights may take a minute.
+    """Wraps a task's module, which is reused across rounds because loading pretrained weights may take a minute.
 
     Attributes:
-        module: PyTorch's.
-        parameters: the trained ones. Tied parameters count as one, as in PyTorch.
-        layout: of the tensors that travel, sorted by name.
-        is_fresh: no model has been loaded yet.
+        module: the PyTorch module.
+        parameters: the trainable parameters. Tied parameters appear once, as in PyTorch.
+        layout: the names and shapes of the shared tensors, sorted by name.
+        is_fresh: whether the module still has its initial weights.
     """
 
     def __init__(self, task: Task, seed: int, device: torch.device | None = None) -> None:
-        """Make the network; ``seed``: for its random parts, so that they are the same at every site.
+        """Build the network. ``seed`` makes its random initialization identical at every site.
 
-        Raises OperatorError if no parameter is trained, or a tensor's name can't travel.
+        Raises OperatorError if no parameter is trainable, or a tensor can't be shared.
         """
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(seed)
             self.module = task.network().to(device)
         self.parameters = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
         if not self.parameters:
-            raise OperatorError(f"the task {task.name}: no parameter of its network is trained (requires_grad)")
+            raise OperatorError(f"the task {task.name}: its network has no trainable parameter (requires_grad)")
         self.layout: ModelLayout = tuple(
             TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(_travelling(self.module).items())
         )
@@ -44,7 +44,7 @@ class Network:
         self.is_fresh = True
 
     def load(self, model: bytes) -> nn.Module:
-        """Load a model's weights into the network, and return the network. Ignores a strategy's state in the bytes.
+        """Load a model's weights and return the module. Ignores any aggregation strategy state in the bytes.
 
         Raises RemoteError if the model doesn't have this layout.
         """
@@ -59,40 +59,40 @@ class Network:
         return serialise({name: float32_of(name, tensor) for name, tensor in self.tensors().items()}, self.layout)
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the module's present tensors that travel, detached. Raises OperatorError."""
+        """Return the module's shared tensors, detached. Raises OperatorError."""
         found = self._held(tensor.name for tensor in self.layout)
         for name, tensor in found.items():
             if not tensor.is_floating_point():
                 raise OperatorError(
-                    f"the network's tensor {name} holds {tensor.dtype}, and only real numbers travel; keep real and "
-                    "imaginary part as two tensors"
+                    f"the network's tensor {name} has dtype {tensor.dtype}, but only real tensors can be shared; store "
+                    "the real and imaginary parts as two tensors"
                 )
         return found
 
     def state(self) -> dict[str, Tensor]:
-        """Return the tensors that travel, and BatchNorm's batch counters: ``put`` resumes a training from these."""
+        """Return the shared tensors and BatchNorm's batch counters, which is the state needed to resume training."""
         return {**self.tensors(), **self._held(self._first_counts)}
 
     def put(self, values: Mapping[str, Array | Tensor]) -> None:
-        """Write values into all tensors that travel, and into the batch counters that are in ``values``."""
+        """Overwrite all shared tensors, and those batch counters that are present in ``values``."""
         self.is_fresh = False
         with torch.no_grad():
             names = [*(tensor.name for tensor in self.layout), *(name for name in self._first_counts if name in values)]
             for name, tensor in self._held(names).items():
                 value = values[name]
                 tensor.copy_(value if isinstance(value, Tensor) else torch.tensor(value))
-                if name.endswith(_VARIANCE):  # rounding or a strategy's own steps may have made it negative
+                if name.endswith(_VARIANCE):  # quantization or a server optimizer may have made it negative
                     tensor.clamp_(min=0.0)
 
     def _held(self, names: Iterable[str]) -> dict[str, Tensor]:
-        """Return tensors by name, detached. Looks them up anew: a task's own loop may have replaced them."""
+        """Return tensors by name, detached. Not cached, because a custom training loop may replace them."""
         parameters = dict(self.module.named_parameters(remove_duplicate=False))
         held = {**parameters, **dict(self.module.named_buffers(remove_duplicate=False))}
         try:
             return {name: held[name].detach() for name in names}
         except KeyError as missing:
             raise OperatorError(
-                f"the network has no tensor {missing.args[0]} any more; its training has taken it away"
+                f"the network's tensor {missing.args[0]} is missing; it was removed during training"
             ) from None
 
 
@@ -101,7 +101,7 @@ def _travelling(module: nn.Module) -> dict[str, Tensor]:
         name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad
     }
     kept = module.state_dict(keep_vars=True)
-    # BatchNorm's statistics travel. Its batch counters are whole numbers, and stay at each site.
+    # BatchNorm's running statistics are shared. Its batch counters are integers and stay local.
     statistics = {
         name: buffer for name, buffer in module.named_buffers() if name in kept and buffer.is_floating_point()
     }
@@ -109,6 +109,6 @@ def _travelling(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _counters(module: nn.Module) -> dict[str, Tensor]:
-    """Return BatchNorm's batch counters. Each training begins with the same ones, so that it is reproducible."""
+    """Return BatchNorm's batch counters. They are reset before each training run, for reproducibility."""
     kept = module.state_dict(keep_vars=True)
     return {name: buffer for name, buffer in module.named_buffers() if name in kept and not buffer.is_floating_point()}

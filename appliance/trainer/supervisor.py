@@ -1,7 +1,7 @@
-"""The trainer's parent process: imports PyTorch once, and forks a process for each task. It never runs a task's code.
+"""The trainer's parent process: imports PyTorch once and forks a process per task, but never runs task code itself.
 
-It also runs no tensor operations and doesn't use CUDA: after a fork, threads and devices that the parent has used are
-broken in the child.
+It also runs no tensor operations and does not use CUDA, because thread pools and devices that the parent has
+initialized are unusable in a forked child.
 """
 
 import contextlib
@@ -27,12 +27,12 @@ from appliance.trainer.session import Session
 from appliance.trainer.task_process import SharedStatus, serve
 
 HANGS_AFTER_S = 300.0
-"""Longer than any step of a training takes: a mini-batch, reading the base, judging, handing in."""
+"""Longer than any single step: a mini-batch, fetching the base model, an evaluation batch, or submitting an update."""
 ENDS_WITHIN_S = 15.0
-"""The time for a checkpoint after SIGTERM."""
+"""Time allowed for writing a checkpoint after SIGTERM."""
 LOOK_EVERY_S = 2.0
 TELL_WITHIN_S = 5.0
-"""A node that hangs must not hold up this process: systemd would end it, and other nodes' tasks would wait."""
+"""A hung node must not block this process: systemd would kill it, and the tasks of other nodes would stall."""
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _ENDING = {signal.SIGTERM, signal.SIGINT}
 _SIGNALS = {signal.SIGCHLD, *_ENDING}
@@ -49,14 +49,14 @@ class Supervisor:
         self._is_to_end = False
 
     def run(self) -> None:
-        """Run until a signal asks for the end, and all tasks' processes have ended."""
-        # Not blocked signals: libraries have threads here, and a signal to one of them would end the process.
+        """Run until a termination signal arrives and all task processes have exited."""
+        # Blocking the signals would not work: one delivered to a library's thread would kill the process.
         self._signals, sender = socket.socketpair()
         sender.setblocking(False)
         signal.set_wakeup_fd(sender.fileno())
         for number in _SIGNALS:
             signal.signal(number, lambda *_: None)
-        gc.freeze()  # the garbage collector would write to, and so copy, shared memory
+        gc.freeze()  # otherwise the garbage collector would touch shared pages and trigger copy-on-write
         self._notifier.ready()
         while True:
             now = system_clock()
@@ -69,7 +69,7 @@ class Supervisor:
         self._signals.close()
 
     def _wait(self) -> None:
-        """Wait for a signal, or until it is time to look again."""
+        """Wait for a signal or the next poll."""
         wait_s = min(LOOK_EVERY_S, self._notifier.watchdog_interval_s or LOOK_EVERY_S)
         came = self._signals.recv(4096) if select.select([self._signals], [], [], wait_s)[0] else b""
         self._notifier.alive()
@@ -78,15 +78,15 @@ class Supervisor:
 
 
 class Supervised:
-    """The process that trains for one node. If it ends, the node is told why, and another one is started."""
+    """The task process of one node. If it fails, the reason is reported to the node and the process is restarted."""
 
     def __init__(self, approvals: Approvals, make: Callable[[Study], Session], socket: Path, folder: Path) -> None:
         """
         Args:
-            approvals: of the site; a study without one is refused.
-            make: reads a study's data and makes its session; is called in the task's process.
-            socket: the node's.
-            folder: the trainer's own.
+            approvals: the site's approvals; unapproved studies are rejected.
+            create_session: loads a study's data and creates its session; called in the task process.
+            socket: the node's site API socket.
+            directory: the trainer's state directory.
         """
         self._approvals = approvals
         self._make = make
@@ -99,21 +99,21 @@ class Supervised:
         self._retry = Backoff(first_s=1.0, most_s=60.0)
 
     def look(self, now: Monotonic, *, is_to_end: bool) -> bool:
-        """Start, end or replace the process if necessary; return whether one is running."""
+        """Start, stop or restart the process as needed; return whether it is running."""
         if self._process is None:
             if not is_to_end and self._retry.due(now):
                 self._start(now)
             return self._process is not None
         ended, status = os.waitpid(self._process, os.WNOHANG)
         if ended:
-            _kill_group(ended)  # its own child processes
+            _kill_group(ended)  # any remaining descendants
             self._process = None
             if is_to_end:
                 return False
             if status or self._slate.present is not None:
                 self._explain(status, now)
                 return False
-            self._start(now)  # it ended by itself, because the node has work for another study
+            self._start(now)  # a clean exit, to switch to another study
             return True
         if is_to_end and self._kill_at == float("inf"):
             os.kill(self._process, signal.SIGTERM)
@@ -136,31 +136,31 @@ class Supervised:
         serve(self._approvals, self._make, self._socket, self._folder, self._slate)
 
     def _end_what_hangs(self, process: int, now: float) -> None:
-        # Between two rounds the task waits, and reading its data may take long.
+        # Hang detection applies only during a work order: between rounds, the process sends no heartbeats.
         if self._slate.beats != self._beats or self._slate.present is None:
             self._beats, self._moved_at = self._slate.beats, now
         if now - self._moved_at > HANGS_AFTER_S:
-            self._slate.reason = f"the task hangs: for {HANGS_AFTER_S:g} s it has not finished a mini-batch"
+            self._slate.reason = f"the task hangs: it has not finished a mini-batch for {HANGS_AFTER_S:g} s"
             self._kill_at = now
         if now >= self._kill_at:
             _kill_group(process)
 
     def _explain(self, status: int, now: Monotonic) -> None:
-        """Tell the log and the node why the process ended, and schedule the next start."""
+        """Log the reason for the exit, report it to the node, and schedule a restart."""
         reason, number = self._slate.reason or _why(status), self._slate.present
         if number is not None:
-            self._retry.reset()  # the node itself decides when to repeat a failed training
+            self._retry.reset()  # the node decides when to retry failed work
         self._retry.schedule(now)
-        log.warning("the task's process ended: %s; it is started again in %g s", reason, self._retry.at - now)
+        log.warning("the task process exited: %s; restarting it in %g s", reason, self._retry.at - now)
         try:
             with Site(self._socket, TELL_WITHIN_S) as site:
                 site.fail(reason, number)
         except OperatorError as error:
-            log.debug("the node was not told: %s", error)
+            log.debug("can't report the failure to the node: %s", error)
 
 
 def end_with(parent: int) -> None:
-    """Have the kernel end this process when its parent ends, however that happens."""
+    """Have the kernel kill this process when its parent exits for any reason."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
@@ -172,10 +172,10 @@ def _kill_group(child: int) -> None:
 
 
 def _why(status: int) -> str:
-    """Describe how a process ended that gave no reason."""
+    """Describe the wait status of a process that exited without recording a reason."""
     if not os.WIFSIGNALED(status):
-        return f"the task ended its own process (exit code {os.waitstatus_to_exitcode(status)})"
+        return f"the task exited its process (exit code {os.waitstatus_to_exitcode(status)})"
     number = os.WTERMSIG(status)
     if number == signal.SIGKILL:
-        return "the kernel ended the task's process: it took too much memory; give the trainer more (MemoryMax)"
-    return f"the task's process ended by {signal.Signals(number).name}"
+        return "the kernel killed the task process: out of memory; give the trainer more (MemoryMax)"
+    return f"the task process was killed by {signal.Signals(number).name}"

@@ -1,4 +1,4 @@
-"""What a study learns: the network, the data, the loss, and which answers are right. Plug-ins subclass ``Task``."""
+"""The ``Task`` base class for plug-ins, which defines a study's network, data, loss and metrics."""
 
 import hashlib
 from abc import ABC, abstractmethod
@@ -22,30 +22,29 @@ __all__ = ["Rows", "Samples", "Stored", "Task", "fingerprint"]
 
 
 class Task(ABC):
-    """A study's network, one site's data, and how to train and judge. Only the network and the data have no default.
+    """A study's network, one site's data, and hooks for training and evaluation. Only network and data are required.
 
-    By default, a task is a classification with int64 classes as targets, [rows], and logits as outputs, trained by
+    The default is classification with int64 class indices [samples] as targets and logits as outputs, trained with
     Adam.
 
     Attributes:
-        name, version: a change that gives a model's numbers another meaning needs a new version. Together with the
-            shapes of the tensors that travel, they are the task's fingerprint, which all sites of a study must share.
-        training: this site's own rows.
-        held_out: the held-out rows. The metrics are computed over all sites' rows together, so no row should be held
-            out by two sites.
-        classes: how many classes there are, the same at every site: the network returns a logit for each, and the
-            targets are whole numbers from 0. With 0 classes, the metrics are accuracy and loss only.
-        metrics: this task's own, such as "error in euros", the same at every site: functions of a batch's outputs and
-            targets that return a number for each row. The metric is the mean over all sites' rows.
-        class_names: the names of the classes, in order, as a part of the fingerprint; empty: not checked. If each site
-            numbers its own classes (``ImageFolder``, label encoders), a site that lacks one has other numbers, and
-            would teach wrong labels. With names, it is refused.
-        notes: what this site's operator should know about its data. Nobody else reads them.
-        shard: a part of the random seed, so that each site has its own.
-        largest_gradient: gradients with a larger norm are scaled down to this one before each step; None: never.
-        table_ends: the least and the largest value of the last column of ``table``, if a study gives them and no value
-            is missing. With a privacy budget, its mean and spread are then more exact.
-        parts: how many parts of a mini-batch are computed one after another, to save memory.
+        name, version: change the version whenever existing weights become incompatible. Together with the shapes of the
+            shared tensors, they form the task's fingerprint, which must match at all sites of a study.
+        training: this site's training set.
+        held_out: this site's validation set. Metrics are pooled over all sites, so validation sets should be disjoint.
+        classes: the number of classes, identical at every site. The network returns one logit per class, and targets
+            are zero-based class indices. With 0, the only built-in metrics are accuracy and loss.
+        metrics: custom metrics by name, such as "error in euros", identical at every site. Each maps a batch's outputs
+            and targets to one value per sample, and is averaged over the samples of all sites.
+        class_names: the class names in order, which become part of the fingerprint; empty to skip this check. If sites
+            number their classes independently (``ImageFolder``, label encoders), a site that lacks a class would train
+            on shifted labels. With names, such a site is rejected.
+        notes: messages about the data, shown only to this site's operator.
+        shard: part of the random seed, so that each site draws different numbers.
+        largest_gradient: the maximum gradient norm, to which gradients are clipped before each step; None to disable.
+        table_ends: the minimum and maximum of the last column of ``table``, if the study specifies them and no value is
+            missing. Under differential privacy, they make its mean and standard deviation more accurate.
+        parts: the number of micro-batches per mini-batch (gradient accumulation), to save memory.
     """
 
     name: str
@@ -65,10 +64,10 @@ class Task(ABC):
 
     @abstractmethod
     def network(self) -> nn.Module:
-        """Return a fresh network, with random weights from PyTorch's default generator.
+        """Return a new network, initialized from PyTorch's default generator.
 
-        Between the sites travel the parameters with ``requires_grad`` and the statistics of BatchNorm. Everything else,
-        such as frozen pretrained weights, must be the same at every site.
+        Sites exchange the parameters with ``requires_grad`` and BatchNorm's running statistics. Everything else, such
+        as frozen pretrained weights, must be identical at every site.
         """
 
     def inputs(self, features: Tensor) -> Tensor:
@@ -76,7 +75,7 @@ class Task(ABC):
         return features
 
     def answers(self, outputs: Tensor) -> Tensor:
-        """Return an exported program's answers, from the network's outputs for a batch."""
+        """Convert a batch of network outputs to the predictions that an exported program returns."""
         return outputs
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -84,36 +83,36 @@ class Task(ABC):
         return functional.cross_entropy(outputs, targets)
 
     def right(self, outputs: Tensor, targets: Tensor) -> int:
-        """Return how many of a batch's answers are right, for the accuracy.
+        """Return the number of correct predictions in a batch, for the accuracy.
 
-        The default returns 0 if the outputs aren't logits of classes, as for amounts. Then the task has no accuracy.
+        The default returns 0 unless the outputs are class logits. A regression task therefore has no accuracy.
         """
         if outputs.ndim != 2 or outputs.shape[1] < 2 or targets.is_floating_point():
             return 0
         return int((outputs.argmax(1) == targets).sum())
 
     def optimizer(self, parameters: Sequence[nn.Parameter], settings: Training) -> "Optimizer | None":  # noqa: ARG002
-        """Return a fresh optimizer of ``torch.optim`` for each round; None: the product's own Adam."""
+        """Return a new ``torch.optim`` optimizer for each round, or None for the built-in Adam."""
         return None
 
-    def schedule(self, round_: int, share: float) -> float:  # noqa: ARG002 - for those that override it
-        """Return a factor for the learning rate; ``share``: how much of the round's training is done, 0 to 1."""
+    def schedule(self, round_: int, share: float) -> float:  # noqa: ARG002 - used by overrides
+        """Return a learning rate multiplier. ``share`` is the completed fraction of the round's training, 0 to 1."""
         return 1.0
 
     @property
     def table(self) -> NDArray[np.float32] | None:
-        """This site's numbers, [rows, columns], if the network needs each column's mean and spread over all sites.
+        """This site's numeric data [rows, columns], if the network needs column statistics pooled over all sites.
 
-        NaN is a missing value. The network has a buffer ``pooled``, [4, columns], for these statistics
-        (``aggregation.sums``). The sites tell their sums before the first training.
+        NaN marks a missing value. The network receives the means and standard deviations in its buffer ``pooled``,
+        [4, columns] (``aggregation.column_statistics``). A statistics round collects them before training starts.
         """
         return None
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
-        """Override this to train the network in place with your own loop, which then replaces the training hooks above.
+        """Override this to train the network in place with a custom loop, which replaces the training hooks above.
 
-        Call ``tell`` at least every minute with the share that is done, 0 to 1. It raises an exception to end the
-        training early: don't catch that.
+        Call ``tell`` at least once a minute with the completed fraction, 0 to 1. It raises an exception to stop
+        training early; do not catch it.
         """
         raise NotImplementedError
 
@@ -126,7 +125,7 @@ class Task(ABC):
 def fingerprint(task: Task, layout: ModelLayout) -> str:
     """Return a task's fingerprint, such as "ann 1 (3f1c0b9a7d42)": its name, its version and a hash.
 
-    The hash is of the shapes, the names of the task's own metrics, and the names of its classes if it has any.
+    The hash covers the tensor layout, the names of the custom metrics, and the class names if there are any.
     """
     names = [list(map(str, task.class_names))] if len(task.class_names) else []
     content = msgspec.json.encode([*layout, *task.metrics, *names])

@@ -1,6 +1,6 @@
-"""Whether this site has the code, files and packages that a study names; the code is compared by hash.
+"""Verifies that this site has the code, files and packages that a study pins. Code and files are compared by hash.
 
-None of the code runs here: modules are found, but not imported.
+No task code runs here: modules are located but not imported.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from appliance.common.ids import Digest
 from appliance.common.settings import TaskSettings
 
 GROUP = "p2pfl_node.tasks"
-"""The entry point group in which installed packages offer tasks."""
+"""The entry point group under which installed packages register tasks."""
 BUILT_IN = {
     "ann": "appliance.trainer.image_tasks:ann",
     "cnn": "appliance.trainer.image_tasks:cnn",
@@ -24,20 +24,20 @@ BUILT_IN = {
 
 
 def place_of(name: str) -> str:
-    """Return where a task's factory is, as ``module:attribute``. Raises OperatorError if there is no such task."""
+    """Return a task's factory as ``module:attribute``. Raises OperatorError if there is no such task."""
     if name in BUILT_IN or ":" in name:
         return BUILT_IN.get(name, name)
     for found in importlib.metadata.entry_points(group=GROUP, name=name):
         return found.value
     known = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=GROUP).names})
-    raise OperatorError(f"task.name: there is no task {name}; known are {', '.join(known)}, or give MODULE:FACTORY")
+    raise OperatorError(f"task.name: there is no task {name}; use one of {', '.join(known)}, or MODULE:FACTORY")
 
 
 def code_digest(name: str, folder: Path | None) -> Digest | None:
     """Return the SHA-256 of the source of a task's module, or of its whole package; None for a built-in task.
 
     Args:
-        folder: with modules that are not installed (``studies.code``); it is searched last.
+        code_dir: the directory of modules that are not installed (``studies.code``); searched last.
 
     Raises:
         OperatorError: the module is not on this machine.
@@ -56,7 +56,7 @@ def code_digest(name: str, folder: Path | None) -> Digest | None:
 
 def _source(module: str, folder: Path | None) -> Path:
     if folder is not None and str(folder) not in sys.path:
-        sys.path.append(str(folder))  # last, so that it can't hide our own modules
+        sys.path.append(str(folder))  # last, so that it can't shadow installed modules
     try:
         found = importlib.util.find_spec(module)
     except (ImportError, ValueError):
@@ -70,17 +70,17 @@ def _source(module: str, folder: Path | None) -> Path:
 
 
 def differences(task: TaskSettings, folder: Path | None) -> list[str]:
-    """Return how this site differs from what the study needs, one sentence for each difference."""
+    """Return one message for each of the study's requirements that this site does not meet."""
     try:
         here = code_digest(task.name, folder)
     except OperatorError as error:
         return [str(error)]
     found = []
     if here is not None and task.code is None:
-        found.append(f'task.code is missing: a study names the code that it runs. Add to [task]: code = "{here}"')
+        found.append(f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{here}"')
     elif here != task.code:
         found.append(
-            f"task.code: the study needs {task.code}, and the code of {task.name} here is {here or 'built in'}"
+            f"task.code: the study needs {task.code}, but the code of {task.name} here is {here or 'built in'}"
         )
     return [*found, *_packages(task.packages.items()), *_files(task.files.items(), folder)]
 
@@ -92,13 +92,13 @@ def _packages(wanted: Iterable[tuple[str, str]]) -> Iterable[str]:
         except importlib.metadata.PackageNotFoundError:
             here = "not installed"
         if here.partition("+")[0] != version:
-            yield f"task.packages: the study needs {package} {version}, and here it is {here}"
+            yield f"task.packages: the study needs {package} {version}, but here it is {here}"
 
 
 def _files(wanted: Iterable[tuple[str, Digest]], folder: Path | None) -> Iterable[str]:
     for name, digest in wanted:
         if folder is None:
-            yield f"task.files: the study needs {name}, and studies.code, the folder for it, is not set in node.toml"
+            yield f"task.files: the study needs {name}, but its directory, studies.code, is not set in node.toml"
             continue
         path = folder / name
         try:
@@ -108,11 +108,11 @@ def _files(wanted: Iterable[tuple[str, Digest]], folder: Path | None) -> Iterabl
             yield f"task.files: {path} can't be read ({error.strerror})"
             continue
         if here != digest:
-            yield f"task.files: the study needs {name} with {digest}, and {path} has {here}"
+            yield f"task.files: the study needs {name} with {digest}, but {path} has {here}"
 
 
 def require(task: TaskSettings, folder: Path | None) -> None:
-    """Raise OperatorError unless this site has all that the task needs, as the study names it."""
+    """Raise OperatorError unless this site has exactly the code, files and packages that the study pins."""
     found = differences(task, folder)
     if found:
         raise OperatorError("; ".join(found))

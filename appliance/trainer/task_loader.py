@@ -1,4 +1,4 @@
-"""Makes a study's task: a built-in one, an installed plug-in, or a module in the site's own folder."""
+"""Instantiates a study's task: a built-in one, an installed plug-in, or a module in the site's code directory."""
 
 import importlib
 import logging
@@ -16,19 +16,19 @@ log = logging.getLogger(__name__)
 
 
 def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = None) -> Task:
-    """Import the task's module and make the task with this site's data.
+    """Import the task's module and create the task with this site's data.
 
-    The task's factory takes this site's ``Data``, the study's ``task.options``, and the cache.
+    The task's factory is called with this site's ``Data``, the study's ``task.options``, and the cache directory.
 
     Args:
-        cache: a folder for data that is prepared once.
-        folder: with modules that are not installed.
+        cache: a directory for preprocessed data.
+        code_dir: the directory of modules that are not installed.
 
     Raises:
-        OperatorError: the code here differs from the study's, or the task can't be made.
+        OperatorError: the local code differs from the study's, or the task can't be created.
     """
     task_code.require(settings, folder)
-    if settings.code is not None:  # a plug-in's
+    if settings.code is not None:  # a plug-in
         declare_operators()
     module, _, factory = task_code.place_of(settings.name).partition(":")
     try:
@@ -36,19 +36,19 @@ def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = 
     except OperatorError:
         raise
     except Exception as error:
-        # A plug-in may raise anything: its author gets the traceback in the log, and the operator a sentence.
-        log.debug("the task %s can't be made", settings.name, exc_info=error)
+        # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
+        log.debug("the task %s can't be created", settings.name, exc_info=error)
         why = import_problem(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
-        raise OperatorError(f"task.name: {settings.name} can't be made ({why})") from error
+        raise OperatorError(f"task.name: {settings.name} can't be created ({why})") from error
     if not isinstance(task, Task):
         raise OperatorError(
-            f"task.name: {settings.name} made no appliance.trainer.task.Task, but {type(task).__name__}"
+            f"task.name: {settings.name} returned {type(task).__name__}, not an appliance.trainer.task.Task"
         )
     if len(task.class_names):
         names = shown(", ".join(map(str, task.class_names)))[:300]
         if len(task.class_names) != task.classes:
-            raise OperatorError(f"the task {task.name} has {task.classes} classes, and here it names others: {names}")
-        log.info("the classes of the task %s here: %s", task.name, names)
+            raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
+        log.info("classes of the task %s at this site: %s", task.name, names)
     for note in task.notes:
         log.info("data %s: %s", settings.data, note)
     return task

@@ -1,4 +1,4 @@
-"""The process of one task. Only this process runs the task's code and reads this site's data."""
+"""The task process, which is the only process that runs task code and reads this site's data."""
 
 import functools
 import logging
@@ -24,15 +24,12 @@ from appliance.trainer.import_errors import import_problem
 from appliance.trainer.personalization.background import BackgroundTrainer
 from appliance.trainer.session import Session
 
-# Memory that a task's process shares with its parent, which can read it after the process has ended in any way.
-
-
 _STATE = struct.Struct("=Qqi")
 _REASON_BYTES = 4000
 
 
 class SharedStatus:
-    """Written by the task's process, read by its parent."""
+    """Shared memory that the task process writes and its parent reads, even after the process has crashed."""
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, _STATE.size + _REASON_BYTES)
@@ -44,17 +41,17 @@ class SharedStatus:
 
     @property
     def beats(self) -> int:
-        """A counter that grows as long as the task doesn't hang."""
+        """A counter that keeps increasing unless the task hangs."""
         return self._read()[0]
 
     def beat(self) -> None:
-        """Show that the task doesn't hang."""
+        """Signal liveness to the parent."""
         beats, number, length = self._read()
         self._write(beats + 1, number, length)
 
     @property
     def present(self) -> int | None:
-        """The number of the current work; None without work."""
+        """The number of the work order in progress, or None if idle."""
         number = self._read()[1]
         return None if number < 0 else number
 
@@ -65,7 +62,7 @@ class SharedStatus:
 
     @property
     def reason(self) -> str:
-        """Why the process ends, in its own words; empty if it gave no reason."""
+        """The exit reason that the process recorded, or empty."""
         length = self._read()[2]
         return self._memory[_STATE.size : _STATE.size + length].decode(errors="ignore")
 
@@ -84,7 +81,7 @@ class SharedStatus:
 
 
 _FIRST_FOR_THE_KERNEL = "1000"
-"""If memory runs out, the kernel ends the task before all other programs (proc(5), oom_score_adj)."""
+"""Makes the task process the OOM killer's first choice (proc(5), oom_score_adj)."""
 
 log = logging.getLogger(__name__)
 
@@ -92,11 +89,11 @@ log = logging.getLogger(__name__)
 def serve(
     approvals: Approvals, make: Callable[[Study], Session], socket: Path, folder: Path, slate: SharedStatus
 ) -> NoReturn:
-    """Train for the node until SIGTERM, or until it asks for another study; never returns.
+    """Execute the node's work orders until SIGTERM or an order for another study, then exit the process.
 
-    ``make`` reads a study's data, once there is work for the study; ``folder`` is the trainer's own.
+    ``create_session`` loads a study's data on first use. ``directory`` is the trainer's state directory.
 
-    Every error ends the process, because a plug-in's code may have left it in any state. The reason stays on the slate.
+    Unhandled errors exit the process, since plug-in code may have left it in any state. ``status`` records the reason.
     """
     try:
         _prepare()
@@ -107,8 +104,8 @@ def serve(
         log.debug("an import failed", exc_info=error)
         slate.reason = import_problem(error)
     except SystemExit as error:
-        slate.reason = f"the task ended its own process (sys.exit, {error.code})"
-    except BaseException as error:  # a plug-in may raise anything, and the parent must go on
+        slate.reason = f"the task exited its process (sys.exit, {error.code})"
+    except BaseException as error:  # a plug-in may raise anything, and it must not unwind into the parent's code
         log.exception("the task failed")
         slate.reason = f"{type(error).__name__}: {error}"
     finally:
@@ -117,11 +114,11 @@ def serve(
 
 
 def _prepare() -> None:
-    signal.set_wakeup_fd(-1)  # the parent's
+    signal.set_wakeup_fd(-1)  # inherited from the parent
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    compute_in_background(0)  # 0: inherited from the parent, which has lowered its own priority
+    compute_in_background(0)  # the lower priority is inherited from the parent
     Path("/proc/self/oom_score_adj").write_text(_FIRST_FOR_THE_KERNEL)
 
 
@@ -141,28 +138,28 @@ class _Learner:
         signal.signal(signal.SIGTERM, self._terminate)
 
     def _terminate(self, _: int, __: FrameType | None) -> None:
-        """End at once if idle; during a training, after a checkpoint."""
+        """Handle SIGTERM: exit immediately if idle, otherwise after a checkpoint."""
         if self._slate.present is None:
             self._leave()
         self._is_to_end = True
 
     def _leave(self) -> None:
-        """End this process between two pieces of work. Its parent starts another process."""
+        """Exit cleanly between work orders. Unless it is shutting down, the parent starts a new process."""
         self._meanwhile.leave()
         os._exit(0)
 
     def work(self) -> None:
-        """Do what the node asks for, one round after another."""
+        """Execute the node's work orders, and run local-only training in between."""
         self._meanwhile.begin()
         for work in self._site.work():
             if not self._meanwhile.end():
-                log.warning("a step of this site's own training takes too long, so the trainer's process starts again")
+                log.warning("local-only training did not stop in time; restarting the task process")
                 os._exit(0)
-            # Only now that the thread has ended: it may have read another study's data, and msgspec crashes if two
-            # threads are the first to use a type.
+            # Only after the thread has stopped: it may have loaded another study's data, and msgspec crashes if two
+            # threads use a type for the first time concurrently.
             order = msgspec.convert(work.order, WorkOrder)
             if self._study is not None and self._study != order.study:
-                self._leave()  # each study has a process of its own, which gets this work again
+                self._leave()  # one process per study: the next process receives this order again
             self._slate.present = work.number
             try:
                 self._do(work, order)
@@ -171,14 +168,14 @@ class _Learner:
             except RoundOverError:
                 log.debug("round %d is over", work.round)
             except NodeGoneError as error:
-                log.info("%s; training goes on when it is back", error)
-            self._slate.present = None  # from here on, SIGTERM ends the process at once
-            if self._is_to_end or os.getpid() != self._pid:  # or this is a copy that the task has forked
+                log.info("%s; training resumes when it is back", error)
+            self._slate.present = None  # from here on, SIGTERM exits immediately
+            if self._is_to_end or os.getpid() != self._pid:  # or this is a child that the task forked
                 os._exit(0)
             self._meanwhile.begin()
 
     def _open(self, study: Study) -> Session:
-        """Read a study's data, once."""
+        """Return the study's session, loading its data on first use."""
         if self._session is None:
             self._study = study
             self._session = self._make(study)
@@ -209,7 +206,7 @@ class _Learner:
         if order.kind == "train":
             rows = (order.study.name, order.round, done.samples, order.study.task.data)
             log.info("study %s, round %d: trained on %d rows of %s", *rows, extra={"round": order.round})
-            # After the submit: no round waits for this, it is for the site's status.
+            # After submitting, so that the round is not delayed: this evaluation is only for the site's status.
             quality = trainer.evaluate(done.weights, self._slate.beat)
             work.judged(quality.accuracy, quality.loss)
 
@@ -221,7 +218,7 @@ class _Learner:
 
     def _tell(self, work: Work, study: Study, share: float, problem: str) -> Ending:
         self._slate.beat()
-        self._approvals.require(study)  # the operator may take it back at any time
+        self._approvals.require(study)  # the operator may revoke the approval at any time
         if self._is_to_end:
             return "pause"
         try:

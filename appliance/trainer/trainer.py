@@ -1,4 +1,4 @@
-"""Trains and judges a study's task on one site's rows."""
+"""Training and evaluation of a study's task on one site's data."""
 
 import dataclasses
 import functools
@@ -33,7 +33,7 @@ from appliance.trainer.task import Task, fingerprint
 from appliance.trainer.training_loop import TrainingLoop, denormals_flushed, seed_all, seed_of
 
 Progress = Callable[[int, float], None]
-"""Is called after each mini-batch, in training's thread, with the epoch, from 0, and the share of it that is done."""
+"""Called on the training thread after each mini-batch, with the zero-based epoch and its completed fraction."""
 
 
 class TrainingResult(Struct, frozen=True):
@@ -41,9 +41,10 @@ class TrainingResult(Struct, frozen=True):
 
     Attributes:
         weights: safetensors bytes.
-        samples: how many rows were trained on.
-        counts: the base model's counts on this site's held-out rows, encoded (``Trainer.judge``).
-        kept: the same for the rows that ``counts`` leaves out; never leaves this site (``Trainer.judge_rest``).
+        samples: the number of training samples.
+        counts: the base model's encoded evaluation statistics (``Trainer.evaluate_shared``).
+        kept: the statistics of the remaining validation samples, which never leave this site
+            (``Trainer.evaluate_withheld``).
     """
 
     weights: bytes
@@ -53,20 +54,18 @@ class TrainingResult(Struct, frozen=True):
 
 
 class _Stopped(BaseException):
-    """Ends a task's own loop. Not an ``Exception``, because such a loop might catch that."""
+    """Aborts a custom training loop. Not an ``Exception``, which such a loop might catch."""
 
 
 class Trainer:
-    """Trains one task's network. Only one thread at a time may use it, because there is only one network.
+    """Trains and evaluates one task's network. Not thread-safe, because all methods use the same network.
 
-    PyTorch's number of threads is one setting for the whole process; this class sets it.
+    The constructor sets PyTorch's thread count, which is process-wide.
 
     Attributes:
-        task, network: what it trains.
-        device: where it computes.
-        layout: the tensors that travel, the same in every model of this task.
-        fingerprint: the task's, see ``task.fingerprint``.
-        samples: how many rows this site trains on; with a privacy budget, a noisy number.
+        layout: the shared tensors, identical for every model of this task.
+        fingerprint: see ``task.fingerprint``.
+        samples: the size of the training set; noisy if the study has a privacy budget.
     """
 
     def __init__(
@@ -79,12 +78,12 @@ class Trainer:
         tells_part: bool = False,
         account: Account | None = None,
     ) -> None:
-        """Raises OperatorError if the task's network can't be trained or judged, or this machine lacks the device.
+        """Raises OperatorError if the task's network can't be trained or evaluated, or the device is unavailable.
 
         Args:
-            least_cases: with fewer held-out rows, other sites get no counts.
-            tells_part: other sites only get counts and sums of a part of the rows (``appliance.aggregation.count_rounding``).
-            account: a privacy budget's, which is charged for everything that other sites get.
+            min_validation_samples: with fewer validation samples, no evaluation statistics are shared.
+            share_subset: compute shared statistics on a subset of the samples only (``aggregation.count_rounding``).
+            account: the privacy account, which is charged for everything that is shared with other sites.
         """
         torch.set_num_threads(machine.threads)
         self._settings = settings
@@ -93,7 +92,7 @@ class Trainer:
         self.task = task
         self._account = account
         self.judging = Evaluator(task, self.device, machine.threads, settings.batch_size)
-        self._tells_part = tells_part and account is None  # the noise of a privacy budget protects rows better
+        self._tells_part = tells_part and account is None  # differential privacy already protects samples better
         rows = min(len(task.held_out), MOST_CASES)
         told = torch.from_numpy(part_of(rows)) if self._tells_part else torch.arange(rows)
         self._least_cases = least_cases
@@ -110,17 +109,17 @@ class Trainer:
 
     @property
     def settings(self) -> Training:
-        """How this study trains."""
+        """The study's training settings."""
         return self._settings
 
     @property
     def classes(self) -> int:
-        """For how many classes other sites get counts; 0 without classes, or with a privacy budget."""
+        """The number of classes in shared statistics; 0 without classes or with a privacy budget."""
         return 0 if self._account else self.task.classes
 
     @property
     def metrics(self) -> tuple[str, ...]:
-        """The names of the task's own metrics that other sites may see."""
+        """The names of the custom metrics that are shared with other sites."""
         return () if self._account else tuple(self.task.metrics)
 
     @property
@@ -135,37 +134,37 @@ class Trainer:
 
     @property
     def model_bytes(self) -> int:
-        """Length of the task's models, without their headers."""
+        """The size of a model's tensors in bytes, excluding the header."""
         return size_of(self.layout)
 
     @property
     def origin(self) -> Digest:
-        """A digest of everything that a training's result depends on, except its round and its base model."""
+        """A digest of all inputs that determine a run's result, except the round and the base model."""
         plan = self._account.plan if self._account else None
         return origin(self._settings, self._machine.threads, self.device.type, self.learned_from, plan)
 
     @functools.cached_property
     def learned_from(self) -> Digest:
-        """A digest of this site's rows and the task. Computed once, because the rows may be many, and never change."""
+        """A digest of the task and the training set. Cached, because the data may be large and never changes."""
         return samples_digest(self.task, self.fingerprint)
 
     def initial_model(self, given: bytes | None = None) -> bytes:
-        """Return the first model of a lineage as safetensors bytes: the given one, or a fresh network's.
+        """Return a study's initial model as safetensors bytes: the given one after validation, or a new one.
 
-        A fresh network has PyTorch's initialisation, with the settings' seed.
+        A new model uses PyTorch's initialization with the study's seed.
 
         Raises:
             OperatorError: the given bytes are not a valid model of this network.
         """
         if given is None:
-            # Another network may take a minute to make, and as much memory as the first.
+            # Avoid building a second network, which may take a minute and doubles the memory use.
             network = self.network if self.network.is_fresh else Network(self.task, self._settings.seed)
             return network.content()
         try:
             arrays = parse_model(given, self.layout)
             if all(map(is_finite, arrays.values())):
                 return serialise({tensor.name: arrays[tensor.name] for tensor in self.layout}, self.layout)
-            problem = "holds a value that is not finite"
+            problem = "contains a value that is not finite"
         except RemoteError as error:
             problem = f"is not a model of this network: {error.reason}"
         raise OperatorError(f"initial: it {problem}; name a safetensors file of such a model, or remove the key")
@@ -174,30 +173,30 @@ class Trainer:
         self,
         base: bytes,
         *,
-        round: int,  # noqa: A002 - the product's word for it
+        round: int,  # noqa: A002 - the standard term
         stop: Event,
         progress: Progress | None = None,
         resume: TrainingState | None = None,
         checkpoint: SaveState | None = None,
         heard: Heard | None = None,
     ) -> TrainingResult | None:
-        """Judge a base model, then train from it.
+        """Evaluate the base model, then train from it.
 
         Args:
-            base: safetensors bytes of ``layout``. An aggregation strategy's state in them is ignored.
-            round: all random numbers are seeded with it, the settings' seed, the epoch and the shard.
-            stop: when set, training ends within a batch (some milliseconds).
-            resume: the state to go on from; the result has the same bytes as without a break. Base, round and
-                ``origin`` must be the same as before the break.
-            checkpoint: may capture the state after each mini-batch; not with a task's own loop.
-            heard: is called where ``checkpoint`` is not: while the base is judged, and by a task's own loop.
+            base: safetensors bytes that match ``layout``. Any aggregation strategy state in them is ignored.
+            round: seeds all randomness, together with the study's seed, the epoch and the shard.
+            stop: when set, training stops after the current mini-batch (a few milliseconds).
+            resume: the state to resume from. Base model, round and ``config_digest`` must be unchanged. Without
+                DP-SGD, the result is bit-identical to that of an uninterrupted run.
+            checkpoint: may capture the state after each mini-batch; not called by a custom training loop.
+            heartbeat: called where ``checkpoint`` is not: during evaluation, and by a custom training loop.
 
         Returns:
             None if it was stopped.
 
         Raises:
             RemoteError: the base doesn't have this layout.
-            OperatorError: training diverged, or the task's answers can't be counted.
+            OperatorError: training diverged, or the task's outputs can't be evaluated.
             PrivacyError: the privacy budget is spent.
         """
         if self._account is not None and resume is None:
@@ -234,7 +233,7 @@ class Trainer:
         return DpSgdLoop(*what, self._account) if self._account else TrainingLoop(*what)
 
     def fit(self, round_: int, stop: Event, progress: Progress | None = None, heard: Heard | None = None) -> bool:
-        """Train the network with the task's own loop; return whether the loop finished."""
+        """Train the network with the task's custom loop; return whether the loop finished."""
 
         def tell(share: float) -> None:
             if progress is not None:
@@ -253,15 +252,15 @@ class Trainer:
         return True
 
     def trial(self, model: bytes) -> str:
-        """Train two mini-batches from a model, and return a report for people. Raises as ``train`` does.
+        """Train two mini-batches from a model and return a readable report. Raises the same errors as ``train``.
 
-        They are the first mini-batch, and the last one, which may have too few rows for some networks.
+        Runs the first mini-batch and the last one, which may be too small for some networks.
         """
         task, rows = self.task, len(self.task.training)
         if columns_to_tell(model):  # in a cluster, these statistics come from all sites
             model = with_pooled(model, ColumnSums.of(self._table).pooled())
         self.network.load(model).train()
-        learned = "its own loop trains, which was not tried"
+        learned = "not run (custom training loop)"
         if not task.has_own_loop:
             fitting = self._fitting(0)
             next(fitting.run())
@@ -276,16 +275,16 @@ class Trainer:
             for kept in (self.network.parameters, self.network.module.parameters())
         )
         size = f"{self.model_bytes / 1e6:.1f} MB" if self.model_bytes >= 1e5 else f"{self.model_bytes / 1e3:.0f} kB"
-        frozen = f", {all_ - trained} more are frozen" if all_ > trained else ""
+        frozen = f", {all_ - trained} frozen" if all_ > trained else ""
         return (
             f"  task        {self.fingerprint}, {kind}\n"
-            f"  data        {rows} rows to train on, {len(task.held_out)} held out\n"
-            f"  model       {trained} parameters are trained{frozen}; {size} travel\n"
+            f"  data        {rows} training rows, {len(task.held_out)} validation rows\n"
+            f"  model       {trained} trainable parameters{frozen}; {size} per update\n"
             f"  one batch   {learned}"
         )
 
     def sums(self) -> ColumnSums:
-        """Return the sums of this site's columns for other sites. Raises OperatorError if the task has no table."""
+        """Return the column sums to share with other sites. Raises OperatorError if the task has no table."""
         table = self._table
         if self._account is None:
             return ColumnSums.of(table, part_of(len(table)) if self._tells_part else None)
@@ -297,24 +296,24 @@ class Trainer:
     def _table(self) -> NDArray[np.float32]:
         table = self.task.table
         if table is None or table.shape[1] != columns_of(self.layout):
-            raise OperatorError(f"the task {self.task.name}: its table and its network's {POOLED} have other columns")
+            raise OperatorError(f"the task {self.task.name}: its table's columns don't match its network's {POOLED}")
         return table
 
     def judge(self, model: bytes, stop: Event | None = None, heard: Heard | None = None) -> Counts:
-        """Return the counts of a model on this site's held-out rows, as far as other sites may know them.
+        """Evaluate a model on the validation set, and return the statistics that may be shared with other sites.
 
-        ``stop`` and ``heard``: as ``Evaluator.count``.
+        For ``stop`` and ``heartbeat``, see ``Evaluator.evaluate``.
 
-        Raises RemoteError if the model doesn't have this layout, and OperatorError if the task's answers can't be
-        counted.
+        Raises RemoteError if the model doesn't have this layout, and OperatorError if the task's outputs can't be
+        evaluated.
         """
         self.network.load(model)
         return self._told(self._question(model), stop, heard)
 
     def judge_rest(self, stop: Event | None = None, heard: Heard | None = None) -> bytes:
-        """Return the encoded counts of the held-out rows that the last ``judge`` has left out.
+        """Return the loaded model's encoded statistics on the validation samples that ``evaluate_shared`` omits.
 
-        Empty if other sites may know the counts of all rows, or get them with noise.
+        Empty unless shared statistics are restricted to a subset of the samples.
         """
         if not self._tells_part:
             return b""
@@ -323,13 +322,13 @@ class Trainer:
         return self.judging.count(self.network.module, stop, heard, is_kept.nonzero()[:, 0]).encode()
 
     def evaluate(self, model: bytes, heard: Heard | None = None) -> Metrics:
-        """Return the metrics of a model on all held-out rows of this site. Raises as ``judge`` does."""
+        """Return a model's exact metrics on the whole validation set. Raises the same errors as ``evaluate_shared``."""
         metrics = self.judging.count(self.network.load(model), heard=heard).metrics()
-        assert metrics is not None  # noqa: S101 - a task holds out one row at least
+        assert metrics is not None  # noqa: S101 - the validation set is never empty
         return metrics
 
     def _question(self, model: bytes) -> str:
-        """Return the key under which the account keeps the answer about a model."""
+        """Return the key under which the privacy account caches a model's evaluation."""
         return digest_of(model) if self._account else ""
 
     def _told(self, question: str, stop: Event | None, heard: Heard | None) -> Counts:
@@ -338,14 +337,14 @@ class Trainer:
             return none
         if account is None:
             counts = self.judging.count(self.network.module, stop, heard, self._told_rows)
-            # A task's metric may have a value for only a few rows. Its sum would then reveal them.
+            # A custom metric may be defined for only a few samples, which its sum would then reveal.
             few = {name: 0 for name, rows in counts.defined.items() if rows < self._least_cases}
             return dataclasses.replace(counts, own={**counts.own, **few}, defined={**counts.defined, **few})
 
         def count() -> bytes:
             counts = self._telling.count(self.network.module, stop, heard)
             if stop is not None and stop.is_set():
-                raise _Stopped  # the account must not keep incomplete counts
+                raise _Stopped  # the account must not cache incomplete statistics
             return with_noise(counts, account.plan, account.chance, has_right=self._telling.has_right).encode()
 
         try:

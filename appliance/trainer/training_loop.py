@@ -1,4 +1,4 @@
-"""The training of one round: mini-batches in a reproducible order, and an optimizer step for each."""
+"""The local training loop of one round, with a reproducible batch order."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -16,10 +16,10 @@ from appliance.trainer.task import Task
 
 
 class TrainingLoop:
-    """Trains a network in place. The same seed, rows, base, round and number of threads give the same bytes.
+    """Trains a network in place. Bit-reproducible given the same seed, data, base model, round and thread count.
 
     Attributes:
-        batches: how many mini-batches an epoch has.
+        num_batches: the number of mini-batches per epoch.
     """
 
     def __init__(self, task: Task, network: Network, settings: Training, round_: int) -> None:
@@ -40,9 +40,9 @@ class TrainingLoop:
         self._losses: list[Tensor] = []
 
     def run(self, resume: TrainingState | None = None) -> Iterator[tuple[int, float]]:
-        """Train all epochs. After each mini-batch, yield the epoch, from 0, and the share of the epoch that is done.
+        """Train all epochs. After each mini-batch, yield the zero-based epoch and its completed fraction.
 
-        ``resume``: the state to go on from; the result has the same bytes as without a break.
+        A run that continues from ``resume`` gives the same bytes as an uninterrupted one.
         """
         first, skip = 0, 0
         if resume is not None:
@@ -62,14 +62,14 @@ class TrainingLoop:
         return sum(loss.item() for loss in self._losses)
 
     def capture(self) -> TrainingState:
-        """Return the state of the training, with a copy of all tensors."""
+        """Return a snapshot of the run. All tensors are copied."""
         return capture(self._network, self._steps, *self._at)
 
     def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
-        """Yield the mini-batches of an epoch, each row once. ``skip``: how many mini-batches to leave out."""
+        """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""
         seeds = self._settings.seed, self._round, epoch, self._task.shard
         order = torch.from_numpy(np.random.default_rng(seeds).permutation(len(self._task.training)))
-        # The network's own random numbers, as for dropout, are reproducible too, also after a break.
+        # Seeding per batch makes the network's randomness, such as dropout, reproducible even after resuming.
         seed = seed_of(*seeds) + skip
         places = _mini_batches(order, self._settings.batch_size)[skip:]
         for number, (features, targets) in enumerate(self._task.training.batches(places, seed), start=seed):
@@ -92,14 +92,14 @@ class TrainingLoop:
             if len(wanted) < len(targets):
                 loss = loss * (len(wanted) / len(targets))
             self._losses.append(loss.detach())
-            # Not backward(): it adds each gradient to the last batch's, which costs one more pass over memory.
+            # Not backward(): accumulating into ``.grad`` would cost an extra pass over memory.
             gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
             found = [_sum(*each) for each in zip(found, gradients, strict=True)]
         return [_laid_out(*each) for each in zip(found, parameters, strict=True)]
 
 
 def _mini_batches(places: Tensor, size: int) -> list[Tensor]:
-    """Return places in batches. A last batch of one row is joined to the one before: BatchNorm can't learn from one."""
+    """Split indices into batches. A last batch of one is merged into the previous one, since BatchNorm needs two."""
     batches = split(places, size)
     if size > 1 and len(batches) > 1 and len(batches[-1]) == 1:
         batches[-2:] = [places[-size - 1 :]]
@@ -125,7 +125,7 @@ def _laid_out(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
 
 
 def _shortened(gradients: Gradients, most: float) -> Gradients:
-    """Return the gradients, scaled down if their common norm is larger than ``most``."""
+    """Return the gradients, clipped to a total L2 norm of ``max_norm``."""
     found = [gradient for gradient in gradients if gradient is not None]
     norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(found)))
     if norm <= most:
@@ -134,7 +134,7 @@ def _shortened(gradients: Gradients, most: float) -> Gradients:
 
 
 def seed_of(*what: int) -> int:
-    """Return a seed that depends on all of these numbers."""
+    """Derive one seed from several integers."""
     return int(np.random.SeedSequence(what).generate_state(1)[0])
 
 
@@ -147,10 +147,10 @@ def seed_all(seed: int, device: torch.device) -> None:
 
 @contextmanager
 def denormals_flushed() -> Iterator[None]:
-    """Treat floats below 1e-38 as 0 in this thread.
+    """Flush denormal floats (below 1e-38) to zero in this thread.
 
-    Adam's moments of a weight that hardly changes any more decay into that range, where x86 computes many times slower:
-    on the digits, after 130 epochs, an epoch took three times as long as before.
+    Adam's moments for converged weights decay into that range, where x86 arithmetic is many times slower. On the digits
+    dataset, epochs took three times as long after 130 epochs.
     """
     torch.set_flush_denormal(True)
     try:

@@ -11,15 +11,15 @@ _OPERATORS = {
     "qnms": "qnms(Tensor dets, Tensor scores, float iou_threshold) -> Tensor",
 }
 _declared: list[torch.library.Library] = []
-"""Kept until the process ends: operators vanish with the library object that declared them."""
+"""Kept alive for the life of the process, because operators are unregistered when their library object is freed."""
 
 
 def declare_operators() -> None:
     """Prepare PyTorch so that torchvision can be imported. It is not imported here.
 
-    The wheel on PyPI is built for CUDA. With a CPU-only torch, its C++ part does not load. Then the import fails,
-    because two operators from the C++ part are missing, though few programs call them. It is enough to declare the two
-    before the import. If the C++ part does load, it must declare them itself.
+    The PyPI wheel is built for CUDA, so its C++ extension does not load with a CPU-only torch. The import then fails
+    on two missing operators that few programs call, and declaring them beforehand is enough. If the extension does
+    load, it must be the one to declare them.
     """
     found = importlib.util.find_spec("torchvision")
     if found is not None and found.origin is not None:

@@ -1,5 +1,5 @@
-"""A site's own model, which it trains alone, and how much that model counts in the site's answers.
+"""Personalization: each site ensembles the global model with a local model trained only on its own data.
 
-A common model can be worse for a site than a model of its own. So each site also trains alone, in time that no round
-needs, and answers with both models. Nothing of this leaves the site.
+The global model can be worse for a site than a local one. Each site therefore also trains a local model while it is
+idle between rounds, and predicts with a weighted ensemble of both. Nothing from this process leaves the site.
 """

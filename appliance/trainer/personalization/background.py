@@ -1,4 +1,4 @@
-"""Trains for this site alone while the node needs nothing."""
+"""Runs local-only training in the background while the node has no work for the trainer."""
 
 import contextlib
 import functools
@@ -24,23 +24,23 @@ from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 
 LOOK_EVERY_S, LOOK_AGAIN_S = 60.0, 2.0
-"""The second one holds while the node can't yet tell which studies there are."""
+"""The retry interval applies while the node does not yet know the list of studies."""
 ALLOWED_FOR_S = 2.0
-"""This site's own training ends at most this long after an approval was taken back."""
+"""Local-only training stops within this time after the study's approval is revoked."""
 LETS_GO_WITHIN_S = 20.0
-"""A mini-batch that takes longer must not hold up a round."""
+"""A mini-batch that takes longer than this must not delay a round."""
 LOOKED_AT_S = 0.02
 ALONE, RESTS = 0.8, 5.0
-"""A thread that gets less than this share of the processor is not alone, and rests this many times longer than it has
-computed."""
+"""A thread that gets less than this fraction of a core is competing with others, and sleeps for this multiple of the
+CPU time that it used."""
 DELETED_AFTER_S = 60.0
-"""Long enough for a node that has just lost its disk to learn of all studies again."""
+"""Long enough for a node that has lost its disk to recover the list of studies."""
 
 log = logging.getLogger(__name__)
 
 
 class BackgroundTrainer:
-    """A thread that trains for this site alone, in processor time that nobody else needs."""
+    """A thread that trains the local model in otherwise idle CPU time."""
 
     def __init__(
         self,
@@ -52,10 +52,10 @@ class BackgroundTrainer:
     ) -> None:
         """
         Args:
-            read: a function that reads a study's data, and calls ``has_read``.
-            socket: of the node.
-            folder: the trainer's own.
-            leave: ends this process, because each process reads the data of one study only.
+            load_study: loads a study's data and calls ``on_study_loaded``.
+            socket: the node's site API socket.
+            directory: the trainer's state directory.
+            exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
         """
         self._study: Study | None = None
         self._own: LocalModel | None = None
@@ -64,22 +64,22 @@ class BackgroundTrainer:
         self._socket = socket
         self._folder = LocalModelStore(folder)
         self._leave = leave
-        self._thread = ThreadPoolExecutor(1, "own")
+        self._thread = ThreadPoolExecutor(1, "local-model")
         self._needed = threading.Event()
         self._under_way: Future[None] | None = None
         self._missing: dict[StudyName, float] = {}
 
     def has_read(self, study: Study, own: LocalModel | None) -> None:
-        """Note that this process has read the data of this study. It will read no other study's."""
+        """Record the study whose data this process has loaded. It never loads a second one."""
         self._study, self._own = study, own
 
     def begin(self) -> None:
-        """Let the thread train: the node needs nothing now."""
+        """Start background training. Call this when the node has no work."""
         self._needed = threading.Event()
         self._under_way = self._thread.submit(self._run, self._needed)
 
     def end(self) -> bool:
-        """Stop the thread, because the node needs this process; return whether it released the network in time."""
+        """Stop background training for the node's work; return whether the thread released the network in time."""
         self._needed.set()
         try:
             if self._under_way is not None:
@@ -89,7 +89,7 @@ class BackgroundTrainer:
         return True
 
     def leave(self) -> None:
-        """Note that this process ends for another reason than the thread's work."""
+        """Record a deliberate process exit, so that it does not count as a crash of local-only training."""
         with contextlib.suppress(ApplianceError):
             if self._study is not None:
                 self._folder.ends(self._study.name)
@@ -100,22 +100,22 @@ class BackgroundTrainer:
                 has_looked = False
                 try:
                     has_looked = self._look(site, needed)
-                except (ApplianceError, Interrupted) as error:  # such as a node that is gone
-                    log.debug("no time for this site itself: %s", error)
+                except (ApplianceError, Interrupted) as error:  # for example, the node is unreachable
+                    log.debug("local-only training is postponed: %s", error)
                 except Exception:
-                    log.exception("this site can't learn for itself")
+                    log.exception("local-only training failed unexpectedly")
                     return
                 needed.wait(LOOK_EVERY_S if has_looked else LOOK_AGAIN_S)
 
     def _look(self, site: Site, needed: threading.Event) -> bool:
-        """Do the work that is due; return whether the node could tell which studies there are."""
+        """Run any pending work; return whether the node knew the list of studies."""
         spare = msgspec.convert(site.spare_time(), IdlePolicy)
         if spare.studies is None:
             return False
         self._forget_others(spare.studies)
         if not spare.may_train:
             return True
-        # While a study is open, its next round needs this process, which reads the data of one study only.
+        # Don't switch studies while one is running: its next round needs this process, which serves only one study.
         left = self._left_over(spare.studies) if spare.is_idle else None
         if self._study is None and left is not None:
             self._take_up(left)
@@ -143,7 +143,7 @@ class BackgroundTrainer:
             return False
 
     def _left_over(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
-        """Return another study whose rounds ended before this site had compared its models."""
+        """Return the record of another approved study that still has global models to compare."""
         for name, own in self._folder.studies().items():
             is_other = studies.get(name) == own.study.digest and own.study != self._study
             if own.waiting and is_other and self._is_approved(own.study):
@@ -154,25 +154,25 @@ class BackgroundTrainer:
         try:
             self._read(left.study)
         except OperatorError as error:
-            log.info("study %s: this site's own training can't go on: %s", left.study.name, error)
+            log.info("study %s: local-only training can't continue: %s", left.study.name, error)
             self._folder.put(msgspec.structs.replace(left, waiting=()))
 
     def _forget_others(self, studies: Mapping[StudyName, Digest]) -> None:
-        """Remove this site's own models of deleted studies."""
+        """Delete the local models of deleted studies, after a grace period."""
         now = system_clock()
         gone = {name for name, own in self._folder.studies().items() if studies.get(name) != own.study.digest}
         self._missing = {name: self._missing.get(name, now) for name in gone}
         for name, since in self._missing.items():
             if now >= since + DELETED_AFTER_S:
                 self._folder.remove(name)
-                log.info("the study %s is deleted, and this site's own model of it", name)
+                log.info("the study %s was deleted; removed its local model", name)
 
 
 class _Pause(threading.Event):
-    """Is set when the node needs this process, or while this site may not train alone.
+    """An event that is set when the node needs this process, or when local-only training is not allowed.
 
-    ``is_set`` also pauses the thread while others want the processor. The kernel's lowest priority would be simpler,
-    but then a round might wait for a mini-batch that gets no processor time.
+    ``is_set`` also throttles the thread under CPU contention. The lowest scheduling priority would be simpler, but a
+    round could then end up waiting for a starved mini-batch.
     """
 
     def __init__(self, needed: threading.Event, may_go_on: Callable[[], bool]) -> None:
@@ -185,7 +185,7 @@ class _Pause(threading.Event):
         self._since = system_clock(), time.thread_time()
 
     def is_set(self) -> bool:
-        """Tell whether to stop. All threads that judge may call this; only one at a time asks the node."""
+        """Return whether to stop. Any evaluation thread may call this; only one at a time queries the node."""
         if self._needed.is_set():
             return True
         if threading.get_ident() == self._thread:
@@ -200,7 +200,7 @@ class _Pause(threading.Event):
         return super().is_set()
 
     def _give_way(self) -> None:
-        """Sleep if this thread has had to wait for the processor since the last call."""
+        """Sleep if this thread has had to wait for the CPU since the last call."""
         now, used = system_clock(), time.thread_time()
         passed, computed = now - self._since[0], used - self._since[1]
         if passed < LOOKED_AT_S:
@@ -211,7 +211,7 @@ class _Pause(threading.Event):
 
 
 def _with_node(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes | None], Callable[[Gain], None]]:
-    """Return two functions: one fetches a common model from the node, one tells the node what it is worth here."""
+    """Return two callbacks: one fetches a global model from the node, the other reports its gain at this site."""
 
     def fetch(digest: Digest) -> bytes | None:
         try:
@@ -219,7 +219,7 @@ def _with_node(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes |
         except NodeGoneError:
             raise Interrupted from None
         except OperatorError:
-            return None  # it is kept no longer
+            return None  # the node has deleted it
         return content if digest_of(content) == digest else None
 
     def tell(gain: Gain) -> None:

@@ -1,4 +1,4 @@
-"""Measures on held-out rows how much a common model improves the answers of a site that has its own model."""
+"""Measures on the validation set how much a global model improves on a site's local model."""
 
 import math
 from collections.abc import Callable
@@ -16,22 +16,22 @@ from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import denormals_flushed
 
 _MOST_NUMBERS = 4_000_000
-"""The most logits of a model that are compared, 16 MB. With more, only every second row is used, or every third."""
+"""Limit on a model's logits in a comparison (16 MB). Larger datasets are subsampled with a fixed stride."""
 _MOST_SINGLE = 500
-"""How many rows' losses are computed one by one, if the task has no classes."""
+"""The number of samples whose individual losses are computed, for tasks without classes."""
 
 LoadOwn = Callable[[], nn.Module]
-"""Returns the own model's network. This may be the trainer's network, so the common model must be judged first."""
+"""Loads the local model. It may reuse the trainer's network, so the global model must be evaluated first."""
 
 
 class Interrupted(Exception):  # noqa: N818 - not an error: a round needs the network
-    """The comparison was stopped without a result, and can be repeated later."""
+    """The operation was stopped without a result and can be retried later."""
 
 
 def compare(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> tuple[EnsembleWeights | None, Gain]:
-    """Return how a site answers with a common model and its own model, and how much it gains from the common one.
+    """Return the weights for ensembling a global model with the local model, and the gain from the global model.
 
-    In a task without classes, the two can't be combined. Raises Interrupted if ``stop`` is set meanwhile.
+    Tasks without classes can't be ensembled, so their weights are None. Raises Interrupted if ``stop`` is set.
     """
     if trainer.task.classes:
         return _by_answers(trainer, common, own, stop)
@@ -50,7 +50,7 @@ def _by_answers(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> t
     alone_only = EnsembleWeights(1.0, offset.tolist()) if misleads(every + offset, classes) else None
     answers = torch.empty_like(shared)
     for half, other in ((slice(0, None, 2), slice(1, None, 2)), (slice(1, None, 2), slice(0, None, 2))):
-        # Each half is judged with the part that was fitted on the other half: no row judges its own choice.
+        # Two-fold cross-validation: each half is evaluated with weights fitted on the other half.
         part = alone_only or fitted(alone[other], shared[other], targets[other], offset)
         answers[half] = part.answer(alone[half], shared[half])
     single, both = (functional.cross_entropy(each, targets, reduction="none") for each in (alone, answers))
@@ -60,7 +60,7 @@ def _by_answers(trainer: Trainer, common: bytes, own: LoadOwn, stop: Event) -> t
 
 
 def _outputs(trainer: Trainer, network: nn.Module, rows: Rows, stop: Event) -> tuple[Tensor, Tensor]:
-    """Return a network's logits of the rows, and their classes."""
+    """Return a network's logits for a dataset, and the corresponding labels."""
     step = -(-len(rows) * trainer.task.classes // _MOST_NUMBERS)
     found = list[tuple[Tensor, Tensor]]()
     network.train(mode=False)
@@ -75,12 +75,12 @@ def _outputs(trainer: Trainer, network: nn.Module, rows: Rows, stop: Event) -> t
 
 def _metrics(trainer: Trainer, outputs: Tensor, targets: Tensor) -> Metrics:
     metrics = trainer.judging.counted(outputs, targets).metrics()
-    assert metrics is not None  # noqa: S101 - a task holds out one row at least
+    assert metrics is not None  # noqa: S101 - the validation set is never empty
     return metrics
 
 
 def _judged(trainer: Trainer, network: nn.Module, stop: Event) -> tuple[Metrics, Tensor]:
-    """Return a network's metrics on the held-out rows, and the losses of some of these rows."""
+    """Return a network's validation metrics, and the individual losses of the first validation samples."""
     task, losses = trainer.task, list[float]()
     metrics = trainer.judging.count(network, stop).metrics()
     places = split(torch.arange(min(len(task.held_out), _MOST_SINGLE)), 1)
@@ -96,6 +96,6 @@ def _judged(trainer: Trainer, network: nn.Module, stop: Event) -> tuple[Metrics,
 
 
 def _mean(saved: Tensor) -> tuple[float, float]:
-    """Return the mean and its standard error; 0 and 0 if either isn't finite."""
+    """Return the mean and its standard error, or zeros if either is not finite."""
     mean, error = float(saved.mean()), float(saved.std()) / math.sqrt(len(saved)) if len(saved) > 1 else 0.0
     return (mean, error) if math.isfinite(mean) and math.isfinite(error) else (0.0, 0.0)

@@ -1,4 +1,4 @@
-"""Combines a site's own model and a common one into this site's answers."""
+"""The ensemble of a site's local model and a global model."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,10 +16,10 @@ from appliance.trainer.tabular.tree_model import trees_in
 
 @dataclass(frozen=True, slots=True)
 class PersonalizedModel:
-    """A site's own model, and how it is combined with a common model.
+    """A site's local model and its weights in the ensemble with one global model.
 
     Attributes:
-        model: the own model's bytes.
+        model: the serialized local model.
     """
 
     model: bytes
@@ -28,31 +28,31 @@ class PersonalizedModel:
 
 
 def kept_for(folder: Path, study: StudyName, common: Digest) -> PersonalizedModel:
-    """Return this site's own model for a common model of a study; ``folder``: the trainer's.
+    """Return this site's personalization of a study's global model, from the trainer's state directory.
 
-    Raises OperatorError with the reason if it has none.
+    Raises OperatorError with the reason if there is none.
     """
     files = LocalModelStore(folder)
     own = files.get(study)
     if own is None:
-        raise OperatorError("this site has trained no model of its own")
+        raise OperatorError("this site has not trained a local model")
     if own.why:
         raise OperatorError(own.why)
     part, content = own.parts.get(common), files.model(own)
     if part is None or content is None:
-        raise OperatorError("this site has not compared this version with a model of its own")
+        raise OperatorError("this site has not compared this version with its local model")
     return PersonalizedModel(content, own.kind, part)
 
 
 def network_of(
     kind: ModelKind, content: bytes, load: Callable[[bytes], nn.Module], device: torch.device | None = None
 ) -> nn.Module:
-    """Return a site's own model as a module; ``load`` returns a network of the study with a model's weights."""
+    """Deserialize a local model. ``load`` returns the study's network with the given weights."""
     return trees_in(content).to(device) if kind == "trees" else load(content)
 
 
 class EnsembleModule(nn.Module):
-    """Both networks as one: returns the logarithms of the answer's probabilities."""
+    """Ensembles the global and the local network, and returns log-probabilities."""
 
     def __init__(self, common: nn.Module, own: nn.Module, part: EnsembleWeights) -> None:
         super().__init__()
@@ -61,5 +61,5 @@ class EnsembleModule(nn.Module):
         self._part = part
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Return [rows, classes] for the inputs of the task's network."""
+        """Return log-probabilities [samples, classes] for a batch of network inputs."""
         return self._part.answer(self.own(inputs), self.common(inputs))

@@ -1,4 +1,4 @@
-"""How a site answers with two models: the common one and its own."""
+"""Fits and applies the weights of the ensemble of the local and the global model."""
 
 import math
 
@@ -8,32 +8,32 @@ from torch import Tensor
 from torch.nn import functional
 
 _SHARES = 21
-"""How many shares are tried, from 0 to 1."""
+"""The number of candidate weights, evenly spaced over [0, 1]."""
 _USUAL = 0.25
-"""The own model's share, unless the held-out rows show that another one is better."""
+"""The local model's weight unless the validation set favours another."""
 _PULL = 4.0
-"""Times a share's squared distance from the usual one, this is added to the loss on the held-out rows: a few rows
-hardly change the share, and many rows do."""
+"""Coefficient of the squared distance from the prior weight, which is added to the summed validation loss. The prior
+dominates with few samples, and the data with many."""
 _STEPS = 50
 
 
 class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
-    """How to combine both models' logits into one answer.
+    """The parameters that combine the logits of both models into one prediction.
 
     Attributes:
-        share: the weight of the own model's probabilities in the answer, 0 to 1.
-        offset: is added to the common model's logits, one number for each class, so that this model expects each class
-            as often as this site has it.
+        share: the ensemble weight of the local model's probabilities, in [0, 1].
+        offset: a per-class bias for the global model's logits, which corrects for label shift: it matches the predicted
+            class frequencies to this site's.
     """
 
     share: float
     offset: list[float]
 
     def answer(self, alone: Tensor, common: Tensor) -> Tensor:
-        """Return the logarithms of the answer's probabilities, [rows, classes], from both models' logits.
+        """Return the ensemble's log-probabilities [samples, classes], given the logits of both models.
 
-        Probabilities are averaged, not their logarithms: otherwise a model that has never seen a class, and gives it
-        almost no probability, would outvote the other model.
+        Averages probabilities, not log-probabilities. Otherwise a model that has never seen a class, and assigns it
+        almost zero probability, would override the other model.
         """
         share = torch.tensor([self.share, 1.0 - self.share], device=alone.device).log()
         moved = common + torch.tensor(self.offset, device=common.device)
@@ -41,7 +41,7 @@ class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def fitted(alone: Tensor, common: Tensor, targets: Tensor, offset: Tensor) -> EnsembleWeights:
-    """Return the ``EnsembleWeights`` with the least loss, from both models' logits on held-out rows."""
+    """Return the weights that minimize the regularized loss, given both models' logits on validation samples."""
     shares = torch.linspace(0, 1, _SHARES)
     each = [functional.cross_entropy(outputs, targets, reduction="none") for outputs in (alone, common + offset)]
     own, shared = (-loss[:, None] for loss in each)
@@ -51,9 +51,10 @@ def fitted(alone: Tensor, common: Tensor, targets: Tensor, offset: Tensor) -> En
 
 
 def misleads(outputs: Tensor, targets: Tensor) -> bool:
-    """Tell whether a model is worse than the mere class frequencies, from its shifted logits on all rows of a site.
+    """Return whether a model's loss is significantly higher than that of predicting the class frequencies.
 
-    A site's labels may be swapped. A few held-out rows alone would show that late.
+    Takes the bias-corrected logits for all of the site's samples. This detects swapped labels, which a small validation
+    set alone would reveal only late.
     """
     shares = (torch.bincount(targets, minlength=outputs.shape[1]) / len(targets)).clamp(min=1e-9)
     more = functional.cross_entropy(outputs, targets, reduction="none") + shares.log()[targets]
@@ -62,9 +63,9 @@ def misleads(outputs: Tensor, targets: Tensor) -> bool:
 
 
 def offset_of(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the offset with which a model expects each class as often as the targets have it, from its logits on them.
+    """Return the per-class logit bias that matches a model's predicted class frequencies to those of the targets.
 
-    One imaginary row of each class, with equal logits, keeps the offset finite if a class is missing.
+    One pseudo-sample per class, with uniform logits, keeps the bias finite if a class is absent.
     """
     classes = outputs.shape[1]
     rows = torch.cat([outputs, torch.zeros(classes, classes)])

@@ -1,4 +1,4 @@
-"""A site's own model in a study: the site trains it alone, and compares each common model with it."""
+"""Life cycle of a study's local model: local-only training, then comparison with each global model."""
 
 import contextlib
 import functools
@@ -25,23 +25,23 @@ from appliance.trainer.samples import Samples
 from appliance.trainer.trainer import Trainer
 
 MOST_ROUNDS = 50
-"""A site trains alone for as many epochs as this many rounds have, at most, if the study has no last round."""
+"""Limits local-only training to the epochs of this many rounds, if the study has no round limit."""
 MOST_PARTS = 1000
 _MOST_DEATHS = 2
 
 _Fetch = Callable[[Digest], bytes | None]
-"""Returns a common model; None if the node no longer has it. Raises Interrupted if the node is gone."""
+"""Returns a global model, or None if the node has deleted it. Raises Interrupted if the node is unreachable."""
 _Tell = Callable[[Gain], None]
-"""Tells this site's node, but no other site. Raises Interrupted if the node is gone."""
+"""Reports to this site's node only. Raises Interrupted if the node is unreachable."""
 
 log = logging.getLogger(__name__)
 
 
 class LocalModel:
-    """The own model of one study at one site. Only the thread that has the trainer's network may use it."""
+    """The local model of one study. Only the thread that currently owns the trainer's network may use it."""
 
     def __init__(self, trainer: Trainer, study: Study, folder: Path, *, save_s: float, clock: Clock) -> None:
-        """``folder``: the trainer's own; ``save_s``: as ``Machine.checkpoint_s``."""
+        """``directory`` is the trainer's state directory; for ``save_interval_s``, see the key ``checkpoint_s``."""
         self._trainer = trainer
         self._study = study
         self._folder = LocalModelStore(folder)
@@ -52,28 +52,28 @@ class LocalModel:
         self._known: LocalModelRecord | None = None
 
     def saw(self, common: Digest) -> None:
-        """Note that a round started from this common model, which is now to be compared."""
+        """Queue a round's base model for comparison with the local model."""
         try:
             own = self._present()
             if common not in own.parts and common not in own.waiting:
                 self._keep(replace(own, waiting=(*own.waiting, common)))
         except StateError as error:
-            log.warning("study %s: this site's own model can't be kept: %s", self._study.name, error)
+            log.warning("study %s: can't save the local model: %s", self._study.name, error)
 
     def work(self, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
-        """Train and compare until all is done or ``stop`` is set. A failure costs the own model, but never a round."""
+        """Train and compare until done or ``stop`` is set. A failure discards the local model but fails no round."""
         name = self._study.name
         try:
             own = self._present()
             if self._is_learned(own) and not own.waiting:
                 return
             if self._folder.begins(name) >= _MOST_DEATHS:
-                own = self._without(own, "its training has ended the trainer's process twice, as its log says")
+                own = self._without(own, "local-only training crashed the trainer process twice; see its log")
             with contextlib.suppress(Interrupted):
                 self._work(own, stop, fetch, tell)
             self._folder.ends(name)
         except StateError as error:
-            log.warning("study %s: this site's own model can't be kept: %s", name, error)
+            log.warning("study %s: can't save the local model: %s", name, error)
 
     def _work(self, own: LocalModelRecord, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
         while not stop.is_set():
@@ -86,19 +86,19 @@ class LocalModel:
                     return
             except (Interrupted, StateError):
                 raise
-            except Exception as error:  # a plug-in may raise anything, and rounds must go on
+            except Exception as error:  # a plug-in may raise anything, and rounds must continue
                 known = isinstance(error, ApplianceError)
-                log.warning("study %s: training alone failed", self._study.name, exc_info=None if known else error)
-                if own.why:  # not even the common model can be judged
+                log.warning("study %s: local-only training failed", self._study.name, exc_info=None if known else error)
+                if own.why:  # even evaluating the global model fails
                     own = self._keep(replace(own, waiting=()))
                 else:
-                    own = self._without(own, f"training alone failed: {error or type(error).__name__}"[:500])
+                    own = self._without(own, f"local-only training failed: {error or type(error).__name__}"[:500])
 
     def _is_learned(self, own: LocalModelRecord) -> bool:
         return own.rows == self._trainer.learned_from
 
     def _present(self) -> LocalModelRecord:
-        """Return what is kept for exactly this study."""
+        """Return the stored record if it matches the study's settings exactly, otherwise an empty one."""
         if self._known is None:
             found = self._folder.get(self._study.name)
             self._known = found if found is not None and found.study == self._study else LocalModelRecord(self._study)
@@ -110,22 +110,22 @@ class LocalModel:
         return own
 
     def _without(self, own: LocalModelRecord, why: str) -> LocalModelRecord:
-        """Have this site answer with the common model alone, until its rows change."""
+        """Fall back to the global model alone until the site's data changes."""
         known = *own.parts, *own.waiting
         return self._keep(LocalModelRecord(own.study, self._trainer.learned_from, why=why, waiting=known[-1:]))
 
     def _learned(self, own: LocalModelRecord, fetch: _Fetch, stop: Event) -> LocalModelRecord:
-        """Train alone. A model of the site's earlier rows stays in use until this is done."""
+        """Train the local model. A model trained on older data stays in use until this finishes."""
         if why := _lack(self._trainer):
             return self._without(own, why)
         known = *own.parts, *own.waiting
         kind, content = self._grown(stop) or ("network", self._trained(known, fetch, stop))
         model = self._folder.put_model(self._study.name, content)
-        log.info("study %s: this site has a model of its own", self._study.name)
+        log.info("study %s: the local model is trained", self._study.name)
         return self._keep(LocalModelRecord(self._study, self._trainer.learned_from, model, kind, waiting=known))
 
     def _grown(self, stop: Event) -> tuple[ModelKind, bytes] | None:
-        """Return boosted trees, which learn tables better than a network does; None if this site can't grow them."""
+        """Fit gradient-boosted trees, which beat a network on tables; None if the task or site can't use them."""
         task = self._trainer.task
         if self._study.task.name != "tabular" or not task.classes:
             return None
@@ -142,7 +142,7 @@ class LocalModel:
     def _trained(self, known: Sequence[Digest], fetch: _Fetch, stop: Event) -> bytes:
         if self._learning is None:
             most = (self._study.rounds.last or MOST_ROUNDS) * self._study.training.epochs
-            # Amounts are scaled by the label's spread over all sites: losses can only be compared on the same scale.
+            # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
             common = None if self._trainer.task.classes or not known else fetch(known[-1])
             self._learning = LocalTraining(
                 self._trainer,
@@ -161,7 +161,7 @@ class LocalModel:
         return best
 
     def _compared(self, own: LocalModelRecord, fetch: _Fetch, stop: Event, tell: _Tell) -> LocalModelRecord:
-        """Compare the newest of the common models that wait for it."""
+        """Compare the newest queued global model with the local model."""
         *others, digest = own.waiting
         own, common = replace(own, waiting=tuple(others)), fetch(digest)
         if common is None:
@@ -170,7 +170,7 @@ class LocalModel:
             tell(Gain(digest, self._trainer.evaluate(common), why=own.why))
             return self._keep(own)
         content = self._folder.model(own)
-        if content is None:  # damaged
+        if content is None:  # missing or corrupt
             return self._keep(LocalModelRecord(own.study, waiting=(*own.parts, *others, digest)))
         load = functools.partial(network_of, own.kind, content, self._trainer.network.load, self._trainer.device)
         part, gain = compare(self._trainer, common, load, stop)
@@ -182,14 +182,14 @@ class LocalModel:
 
 
 def _lack(trainer: Trainer) -> str:
-    """Return why a site has too few rows to train alone; empty if it has enough."""
+    """Return the reason why the site's data is insufficient for local-only training, or an empty string."""
     task = trainer.task
     if min(len(task.training), len(task.held_out)) < LEAST_CASES:
-        return f"it has too few rows: {len(task.training)} to learn from, and {len(task.held_out)} held out"
+        return f"it has too few samples: {len(task.training)} for training and {len(task.held_out)} for validation"
     if (
         task.classes
         and isinstance(task.training, Samples)
         and bool((task.training.targets == task.training.targets[0]).all())
     ):
-        return "all its rows are of one class"
+        return "all its training samples have the same class"
     return ""

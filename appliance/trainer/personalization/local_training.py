@@ -1,4 +1,4 @@
-"""A site's own training: without the other sites, and in pieces, whenever no round needs the network."""
+"""Local-only training with early stopping, run in the gaps between rounds."""
 
 import math
 from pathlib import Path
@@ -17,15 +17,15 @@ from appliance.trainer.trainer import Trainer
 from appliance.trainer.training_loop import TrainingLoop
 
 PATIENCE = 10
-"""Training ends after this many epochs without a better model."""
+"""Early stopping: the number of epochs without improvement after which training ends."""
 _IN_MEMORY = 64 * 2**20
-"""The most bytes of a training's state that stay in memory while a round needs the network."""
+"""A larger model or training state is spilled to disk while a round uses the network."""
 
 
 class LocalTraining:
-    """Trains a site's own model, and goes on where it was interrupted, also after a restart.
+    """A local-only training run that can resume after an interruption or a restart.
 
-    Its folder has the checkpoint, and the model that is best so far on this site's held-out rows.
+    Its directory holds the checkpoint and the model with the lowest validation loss so far.
     """
 
     def __init__(
@@ -41,9 +41,9 @@ class LocalTraining:
     ) -> None:
         """
         Args:
-            columns: the statistics of the table's columns; None: computed from this site's own rows.
-            most: how many epochs at most.
-            save_s: the least time between two checkpoints on the disk.
+            columns: pooled column statistics; None to compute them from this site's data.
+            max_epochs: the epoch limit.
+            save_interval_s: the minimum time between two periodic checkpoints on disk.
 
         Raises StateError.
         """
@@ -74,8 +74,8 @@ class LocalTraining:
         return content
 
     def go_on(self, stop: Event) -> bool:
-        """Train until it is done, or ``stop`` is set; return whether it is done. Raises OperatorError, StateError."""
-        if self._least == math.inf:  # at the beginning, and after a restart
+        """Train until done or ``stop`` is set; return whether training is done. Raises OperatorError, StateError."""
+        if self._least == math.inf:  # on the first call, including after a restart
             self._trainer.network.load(self.best)
             self._least = self._loss(stop)
         if self._unjudged is not None:
@@ -88,7 +88,7 @@ class LocalTraining:
         return self._by_own_loop(stop) if self._trainer.task.has_own_loop else self._by_batches(stop)
 
     def forget(self) -> None:
-        """Remove its files: the best model lies elsewhere by now. Raises StateError."""
+        """Delete the run's files, once the best model is stored elsewhere. Raises StateError."""
         self._checkpoints.drop()
         remove_durably(self._file)
 
@@ -109,7 +109,7 @@ class LocalTraining:
         return self._unjudged is None
 
     def _by_own_loop(self, stop: Event) -> bool:
-        """Run the task's own loop again and again, each time from the last weights."""
+        """Run the task's custom training loop repeatedly, each time from the latest weights."""
         trainer, network = self._trainer, self._trainer.network
         first, weights = self._by_loop or (0, self.best)
         for epoch in range(first, self._most, trainer.settings.epochs):
@@ -123,7 +123,7 @@ class LocalTraining:
         return self._unjudged is None
 
     def _has_settled(self, epoch: int, stop: Event) -> bool:
-        """Judge the network after an epoch, and keep it if it is the best so far; tell whether the training is done."""
+        """Evaluate the network after an epoch and save it if it is the best so far; return whether training is done."""
         network, loss = self._trainer.network, self._loss(stop)
         network.module.train()
         self._unjudged = None if loss < math.inf else (epoch, network.content())
@@ -133,26 +133,26 @@ class LocalTraining:
         return self._unjudged is None and (epoch - self._best_at >= PATIENCE or epoch + 1 >= self._most)
 
     def _loss(self, stop: Event) -> float:
-        """Return the network's loss on the held-out rows; infinity without such rows, or if ``stop`` was set."""
+        """Return the validation loss, or infinity if there are no validation samples or ``stop`` is set."""
         metrics = self._trainer.judging.count(self._trainer.network.module, stop).metrics()
         return math.inf if metrics is None or stop.is_set() else metrics.loss
 
     def _first(self, columns: Array | None) -> bytes:
-        """Return a fresh model."""
+        """Return a newly initialized model, with column statistics if the task needs them."""
         model, table = self._trainer.initial_model(), self._trainer.task.table
         if table is None:
             return model
         return with_pooled(model, ColumnSums.of(table).pooled() if columns is None else columns)
 
     def _keep_best(self, model: bytes) -> None:
-        """Keep a model in memory, or on the disk if it is large."""
+        """Keep the best model in memory, or on disk if it is large."""
         is_large = len(model) > _IN_MEMORY
         self._best = None if is_large else model
         if is_large:
             write_atomically(self._file, model)
 
     def _keep(self, state: TrainingState) -> None:
-        """Keep a training's state in memory, or on the disk if it is large or a checkpoint is due."""
+        """Keep the training state in memory unless it is large; write it to disk if it is large or a save is due."""
         is_large = len(state.tensors) > _IN_MEMORY
         self._state = None if is_large else state
         if is_large or self._clock() >= self._save_at:

@@ -1,8 +1,8 @@
-"""Where a site keeps its own models: files that only the trainer reads and writes.
+"""Storage of a site's local models. Only the trainer reads and writes these files.
 
-own/STUDY.json           facts about the own model, and how this site answers with each common model
-own/STUDY.safetensors    the own model
-own/STUDY.trying         exists while this site trains alone, and says how often that has ended the process
+own/STUDY.json           metadata of the local model, and the ensemble weights for each global model
+own/STUDY.safetensors    the local model
+own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
 """
 
 from collections.abc import Mapping
@@ -18,21 +18,21 @@ from appliance.storage.files import open_folder, read_if_there, remove_durably, 
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 
 FOLDER = "own"
-"""In the trainer's folder."""
+"""Relative to the trainer's state directory."""
 ModelKind = Literal["network", "trees"]
 
 
 class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A site's own model in a study.
+    """Metadata of a study's local model.
 
     Attributes:
-        study: the study that the model is for.
-        rows: the digest of the rows that the site has last trained on; None: none yet.
-        model: the digest of the own model's bytes; None before the first training ends.
-        kind: what the model is.
-        why: why there can't be an own model; else empty.
-        parts: how this site answers with each common model, by that model's digest.
-        waiting: common models that are still to be compared, the newest one last.
+        study: the study that the model belongs to.
+        rows: the digest of the data last used for training; None before the first training.
+        model: the digest of the local model; None until the first training has finished.
+        kind: the model type.
+        why: the reason why there is no local model, or empty.
+        parts: the ensemble weights for each global model, by that model's digest.
+        waiting: the global models queued for comparison, newest last.
     """
 
     study: Study
@@ -45,14 +45,14 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 
 class LocalModelStore:
-    """The files of all studies. Raises StateError."""
+    """The local models and records of all studies. Methods raise StateError."""
 
     def __init__(self, trainers: Path) -> None:
-        """``trainers``: the trainer's folder. Nothing is written before there is something to keep."""
+        """Nothing is created in ``trainer_dir`` until the first write."""
         self._folder = trainers / FOLDER
 
     def get(self, study: StudyName) -> LocalModelRecord | None:
-        """Return the facts about a study's own model. An unreadable file is set aside."""
+        """Return a study's record, or None. A corrupt file is quarantined."""
         path = self._path(study, "json")
         content = read_if_there(path)
         try:
@@ -62,23 +62,23 @@ class LocalModelStore:
             return None
 
     def put(self, own: LocalModelRecord) -> None:
-        """Make it durable."""
+        """Write a record durably."""
         open_folder(self._folder)
         write_atomically(self._path(own.study.name, "json"), msgspec.json.encode(own))
 
     def model(self, own: LocalModelRecord) -> bytes | None:
-        """Return the own model; None if its file is missing or damaged."""
+        """Return the local model, or None if its file is missing or corrupt."""
         content = read_if_there(self._path(own.study.name, "safetensors"))
         return None if content is None or digest_of(content) != own.model else content
 
     def put_model(self, study: StudyName, content: bytes) -> Digest:
-        """Replace a study's own model, durably; return its digest."""
+        """Durably replace a study's local model, and return its digest."""
         open_folder(self._folder)
         write_atomically(self._path(study, "safetensors"), content)
         return digest_of(content)
 
     def studies(self) -> Mapping[StudyName, LocalModelRecord]:
-        """Return the facts about all studies' own models."""
+        """Return the records of all studies."""
         names = [path.name.removesuffix(".json") for path in sorted(self._folder.glob("*.json"))]
         return {name: own for name in names if (own := self.get(name)) is not None}
 
@@ -87,10 +87,10 @@ class LocalModelStore:
         for ending in ("safetensors", "trying", "json"):
             remove_durably(self._path(study, ending))
 
-    # --- whether it has ended the process ----------------------------------------------------------------------------
+    # --- crash detection ---------------------------------------------------------------------------------------------
 
     def begins(self, study: StudyName) -> int:
-        """Note that this site begins to train alone; return how often that has ended the process before."""
+        """Record the start of local-only training; return the number of earlier attempts that crashed the process."""
         path = self._path(study, "trying")
         text = read_if_there(path) or b""
         before = int(text) if text.isdigit() else 0
@@ -102,7 +102,7 @@ class LocalModelStore:
         return before
 
     def ends(self, study: StudyName) -> None:
-        """Note that training alone has stopped without ending the process."""
+        """Record that local-only training stopped without a crash."""
         self._path(study, "trying").unlink(missing_ok=True)
 
     def _path(self, study: StudyName, ending: str) -> Path:

@@ -1,22 +1,22 @@
-"""Differential privacy for rows: what leaves a site hardly depends on any single row.
+"""Sample-level differential privacy for everything that leaves a site.
 
-With ``privacy.epsilon`` in a study, a site adds noise from the operating system's randomness to everything that it
-tells about its rows, and records the cost in its own ledger before anything leaves the trainer:
+If a study sets ``privacy.epsilon``, each site adds noise from the operating system's CSPRNG to everything that it
+releases about its data, and records the cost in its ledger before the result leaves the trainer:
 
-- **The trained weights**: DP-SGD (Abadi et al. 2016). Each step takes each row by chance, shortens its gradient to
-  length 1, and adds noise to the sum (``fitting``, ``gradients``).
-- **How many rows there are**, to train on and held out: told once for each study, with noise. The size of a round's
-  steps, the update's weight and its order of magnitude follow from these two noisy numbers, not from the true ones.
-- **How good a model is**: right answers and loss with noise, and nothing by class (``telling``).
-- **The columns of a table**: where nine tenths of their values lie, with noise, in place of exact sums (``telling``).
+- **Trained weights**: DP-SGD (Abadi et al. 2016). Each step draws a batch by Poisson sampling, clips each sample's
+  gradient to L2 norm 1, and adds Gaussian noise to the sum (``dp_sgd``).
+- **Dataset sizes** (training and validation): released once per study, with noise. A round's steps and sampling rate,
+  the update's aggregation weight and its order of magnitude derive from these noisy sizes, not from the true ones.
+- **Evaluation**: the number of correct predictions and the loss, with noise; nothing per class (``noisy_statistics``).
+- **Column statistics**: noisy 5% and 95% quantiles instead of exact sums (``noisy_statistics``).
 
-Only the site's own operator sees exact figures, in the node's status.
+Only the site's operator sees exact figures, in the node's status.
 
-Two rows of one person are two rows. The guarantee is about one row more or less. So when a row comes or goes, no other
-row may move between training and held-out rows: ``tables.parts`` ensures that for tables, and images have a separate
-test set. For a plug-in's data, its author must ensure it. The guarantee doesn't hold for trials in which several sites
-share a file (``shards``).
+The guarantee covers adding or removing one sample; two samples of the same person count as two. Adding or removing a
+sample must therefore not move any other sample between the training and validation sets. ``tabular.holdout_split``
+ensures this for tables, and the image datasets have a separate test set. For a plug-in's data, its author must ensure
+it. The guarantee does not hold for simulations in which several sites partition one file (``shards``).
 
-A row may be trained on in one study and held out in another. So the ledger charges each answer to all rows of the data
-set, which never counts too little.
+A sample may be in the training set of one study and the validation set of another. The ledger therefore charges every
+release to all samples of the dataset, which is conservative.
 """

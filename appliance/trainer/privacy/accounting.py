@@ -1,4 +1,4 @@
-"""How much noise a study needs, and how much of its budget is spent: calculated by Google's ``dp-accounting``."""
+"""Noise calibration and privacy accounting, with the PLD accountant of Google's ``dp-accounting``."""
 
 import functools
 import math
@@ -10,26 +10,26 @@ from msgspec import Struct
 from appliance.common.study import Study
 
 SIZES, COLUMNS, JUDGING = 0.01, 0.04, 0.1
-"""Shares of a budget, as parts of 1 / noise^2: for how many rows there are, for a table's columns, and for how good the
-study's models are. The rest is for training."""
+"""Budget fractions, in terms of 1 / sigma^2, for dataset sizes, column statistics and evaluation. Training gets the
+remainder."""
 _TOLD = SIZES + COLUMNS + JUDGING
 _LEAST_NOISE = 0.3
-"""The least noise of a step. With less, epsilon is so large that it protects nobody."""
+"""With a smaller noise multiplier, epsilon is too large to offer any protection."""
 _EXACT = 0.002
-"""The tolerance in the search for a step's noise."""
+"""Tolerance of the search for the noise multiplier."""
 
 
 class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
-    """How a study spends its privacy budget at a site.
+    """The allocation of a study's privacy budget at one site.
 
     Attributes:
-        delta: the study's.
-        whole: the noise with which a single answer costs the whole budget.
-        rows, cases: the noisy numbers of training rows and held-out rows that this site tells.
-        rounds: how many rounds are trained.
-        steps: how many training steps a round has.
-        rate: the chance of each row to be in a step.
-        noise: of a step, as a multiple of the longest gradient that a row may have.
+        delta: the study's delta.
+        whole: the sigma at which a single Gaussian query of sensitivity 1 spends the entire budget.
+        rows, cases: the noisy sizes of the training and validation sets, as released by this site.
+        rounds: the number of training rounds.
+        steps: the number of DP-SGD steps per round.
+        rate: the Poisson sampling rate.
+        noise: the noise multiplier of DP-SGD.
     """
 
     delta: float
@@ -43,23 +43,23 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def judging(self) -> float:
-        """The share of the budget for judging one model: each round's base, and the last model.
+        """The budget fraction for one evaluation. Each round's base model and the final model are evaluated.
 
-        Nearly all of it if nothing is trained.
+        A study without training spends nearly the entire budget on its one evaluation.
         """
         return JUDGING / (self.rounds + 1) if self.rounds else 1 - SIZES - COLUMNS
 
     def noise_of(self, share: float) -> float:
-        """Return the noise with which an answer costs this share of the budget, if a row can change it by 1."""
+        """Return the sigma at which a query of sensitivity 1 spends this fraction of the budget."""
         return self.whole / math.sqrt(share)
 
 
 class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
-    """What one study has spent at a site.
+    """The privacy budget that one study has spent at a site.
 
     Attributes:
-        rounds: how many rounds were trained.
-        shares: the share of the budget that all other answers have cost.
+        rounds: the number of rounds trained.
+        shares: the budget fraction spent on all other queries.
     """
 
     plan: PrivacyPlan
@@ -67,9 +67,9 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
     shares: float = SIZES
 
     def with_more(self, rounds: int = 0, share: float = 0.0) -> "PrivacySpent | None":
-        """Return the sum after these further costs; None if it exceeds the study's own budget."""
+        """Return the total after an additional charge, or None if that exceeds the study's budget."""
         rounds, shares = self.rounds + rounds, self.shares + share
-        most = _TOLD if self.plan.rounds else 1  # without training, all of the budget is for answers
+        most = _TOLD if self.plan.rounds else 1  # without training, queries may use the entire budget
         is_planned = rounds <= self.plan.rounds and shares <= most * (1 + 1e-9)
         return PrivacySpent(self.plan, rounds, shares) if is_planned else None
 
@@ -80,13 +80,13 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
 
 def whole_noise(study: Study) -> float:
     """Return ``PrivacyPlan.whole`` of a study with a budget."""
-    import dp_accounting  # noqa: PLC0415 - loads SciPy, a second that most trainers don't need
+    import dp_accounting  # noqa: PLC0415 - loads SciPy, which takes a second and which most trainers don't need
 
     return float(dp_accounting.get_sigma_gaussian(study.privacy.epsilon, study.privacy.delta))
 
 
 def plan_of(study: Study, whole: float, rows: int, cases: int) -> PrivacyPlan:
-    """Return the plan with which a study's budget lasts to its last round; ``rows`` and ``cases``: as in ``PrivacyPlan``."""
+    """Calibrate the noise multiplier so that the budget lasts through the last round. The sizes are the noisy ones."""
     from scipy.optimize import brentq  # noqa: PLC0415 - as above
 
     training, epsilon = study.training, study.privacy.epsilon or 0.0
@@ -107,13 +107,12 @@ def plan_of(study: Study, whole: float, rows: int, cases: int) -> PrivacyPlan:
 
 @functools.lru_cache(maxsize=64)
 def epsilon_of(all_spent: tuple[PrivacySpent, ...], earlier: tuple[PrivacySpent, ...] = ()) -> float:
-    """Return the total epsilon of these studies, at the smallest of their deltas.
-
-    It holds for one row more or less.
+    """Return the composed epsilon of these studies at the smallest of their deltas, for adding or removing a sample.
 
     Args:
-        earlier: spent by version 0.1, where one row more or less could move others (``LedgerEntry.exact``). It counts
-            as a change of a row's content, which costs up to twice as much.
+        legacy: budget spent by version 0.1, where adding or removing a sample could move others between the training
+            and validation sets (``LedgerEntry.stable_spent``). It is accounted under replace-one adjacency, which costs
+            up to twice as much.
     """
     from dp_accounting import NeighboringRelation  # noqa: PLC0415 - as above
 
@@ -131,7 +130,7 @@ def _composed(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) 
     if not all_spent:
         return 0.0
     steps = sum(spent.rounds * spent.plan.steps for spent in all_spent)
-    # The result is never too small. A coarse grid is quick, but with many steps the result is much too large.
+    # The result is always an upper bound. A coarse discretization is fast, but very loose over many steps.
     accountant = pld.PLDAccountant(relation, min(max(2 / (steps + 1), 1e-4), 3e-3))
     for event in _events(all_spent):
         accountant.compose(event)

@@ -1,4 +1,4 @@
-"""The sum of a batch's gradients, to which each row adds a length of 1 at most."""
+"""DP-SGD (Abadi et al. 2016, "Deep Learning with Differential Privacy", Algorithm 1), with per-sample clipping."""
 
 import math
 from collections.abc import Iterator
@@ -16,18 +16,18 @@ from appliance.trainer.task import Task
 from appliance.trainer.training_loop import TrainingLoop, seed_all, seed_of
 
 LONGEST = 0.99
-"""The most length of a row's gradient. The rest up to 1 is for rounding errors."""
+"""The clipping bound for per-sample gradients. The margin up to 1 absorbs rounding errors."""
 _COMPARED = 4
-"""Rows with which the quick way is tried."""
+"""The number of samples on which ghost clipping is checked against per-sample gradients."""
 
 
 class PerSampleClipper:
-    """Shortens the gradient of each row on its own.
+    """Clips each sample's gradient to an L2 norm of at most 1, with ghost clipping for linear layers.
 
-    For any network, this works row by row, which takes some ten times as long as a plain batch. If all trained
-    parameters belong to linear layers, there is a quick way: the length of each row's gradient follows from a layer's
-    inputs and the gradients of its outputs (Goodfellow 2015), and a second pass adds up the shortened gradients. The
-    quick way is used if it gives the same lengths as single rows. With dropout they differ.
+    The general method runs one backward pass per sample, about ten times slower than a plain batch. If all trainable
+    parameters are in linear layers, ghost clipping computes the per-sample norms from each layer's inputs and output
+    gradients (Goodfellow 2015), and a second pass sums the clipped gradients. It is used only if its norms match those
+    of the general method, which they don't with dropout.
     """
 
     def __init__(self, task: Task, network: Network) -> None:
@@ -40,7 +40,7 @@ class PerSampleClipper:
         self._is_quick: bool | None = None
 
     def sum(self, features: Tensor, targets: Tensor) -> tuple[list[Tensor], Tensor]:
-        """Return the sum for each parameter, float32, and the loss of each row."""
+        """Return the float32 sum of clipped gradients for each parameter, and the per-sample losses."""
         rows = [(features[place : place + 1], targets[place : place + 1]) for place in range(len(targets))]
         if self._is_quick is None and rows:
             self._is_quick = self._is_linear(features[:_COMPARED], targets[:_COMPARED])
@@ -55,7 +55,7 @@ class PerSampleClipper:
             gradients, losses[place] = self._single(*row)
             length = _length(gradients)
             for part, gradient in zip(total, gradients, strict=True):
-                if gradient is not None and torch.isfinite(length):  # no single row may spoil the sum
+                if gradient is not None and torch.isfinite(length):  # one sample must not make the sum non-finite
                     part.add_(gradient * _factor(length))
         return total, losses
 
@@ -63,7 +63,7 @@ class PerSampleClipper:
         loss = self._task.loss(self._module(self._task.inputs(features)), target)
         gradients = torch.autograd.grad(loss, self._parameters, allow_unused=True)
         for buffer, first in zip(self._buffers, self._first, strict=True):
-            buffer.copy_(first)  # statistics that a network keeps of its rows would reveal them
+            buffer.copy_(first)  # running statistics would leak the sample
         return gradients, loss.detach()
 
     def _is_linear(self, features: Tensor, targets: Tensor) -> bool:
@@ -73,19 +73,19 @@ class PerSampleClipper:
         ]
         try:
             lengths, _ = self._lengths(features, targets)
-        except (IndexError, KeyError, RuntimeError, TypeError, ValueError):  # its layers or outputs have other shapes
+        except (IndexError, KeyError, RuntimeError, TypeError, ValueError):  # unsupported layer or output shapes
             return False
         return torch.allclose(torch.stack(single), lengths, rtol=1e-3, atol=1e-7)
 
     def _lengths(self, features: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the length of each row's gradient, and the losses, from which autograd can go on."""
+        """Return the per-sample gradient norms, and the per-sample losses with their autograd graph retained."""
         given: list[Tensor] = []
         returned: list[Tensor] = []
 
         def watch(_: nn.Module, inputs: Any, output: Tensor) -> Tensor:
             given.append(inputs[0].detach())
             returned.append(output)
-            return output.clone()  # the next layer may write into it
+            return output.clone()  # the next layer may modify it in place
 
         hooks = [layer.register_forward_hook(watch) for layer in self._linear]
         try:
@@ -93,7 +93,7 @@ class PerSampleClipper:
         finally:
             for hook in hooks:
                 hook.remove()
-        # The task's loss is the mean of a batch, perhaps weighted. For a batch of one row, it is that row's loss.
+        # The task's loss is a batch mean, possibly weighted, so a batch of one gives the per-sample loss.
         losses = torch.stack(
             [self._task.loss(outputs[place : place + 1], targets[place : place + 1]) for place in range(len(targets))]
         )
@@ -112,19 +112,16 @@ def _length(gradients: tuple[Tensor | None, ...]) -> Tensor:
 
 
 def _factor(lengths: Tensor) -> Tensor:
-    """Return the factors that shorten gradients of these lengths."""
+    """Return the factors that clip gradients with these norms."""
     return LONGEST / lengths.detach().clamp(min=LONGEST)
 
 
-# DP-SGD (Abadi et al. 2016, "Deep Learning with Differential Privacy", Algorithm 1) in place of plain mini-batches.
-
-
 _ROUNDING = 0.005
-"""By how much rounding can change the length of the sum of all rows."""
+"""Bound on the L2 error that rounding adds to the gradient sum."""
 
 
 class DpSgdLoop(TrainingLoop):
-    """Trains with a plan's noise. It is not reproducible: after a break, all further steps have fresh noise."""
+    """The DP-SGD training loop. It is not reproducible: a resumed run draws fresh batches and noise."""
 
     def __init__(self, task: Task, network: Network, settings: Training, round_: int, account: Account) -> None:
         super().__init__(task, network, settings, round_)
@@ -134,10 +131,10 @@ class DpSgdLoop(TrainingLoop):
         self._unit = _ROUNDING / math.sqrt(sum(parameter.numel() for parameter in network.parameters))
 
     def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
-        """Yield batches of randomly chosen rows; a batch may be empty."""
+        """Yield Poisson-sampled batches, which may be empty."""
         rows, seed = self._task.training, seed_of(self._settings.seed, self._round, epoch, self._task.shard)
         chosen = [torch.from_numpy(self._chance.some(len(rows), self._plan.rate)) for _ in range(skip, self.batches)]
-        # ``Rows`` can't read an empty batch, so one row is read, and then left out.
+        # ``Rows`` can't load an empty batch, so load one sample and discard it.
         places = (some if len(some) else torch.zeros(1, dtype=torch.int64) for some in chosen)
         for some, (features, targets) in zip(chosen, rows.batches(places, seed + skip), strict=True):
             seed_all(seed + skip, self._device)
@@ -153,10 +150,10 @@ class DpSgdLoop(TrainingLoop):
         ]
 
     def _with_noise(self, total: Tensor, parameter: Tensor) -> Tensor:
-        """Return the noisy mean.
+        """Return the noisy mean gradient.
 
-        Both the sum and the noise are multiples of a small unit: the last digits of floats could tell them apart
-        (Mironov 2012).
+        Both the sum and the noise are rounded to a fixed grid, because the low-order bits of floats could otherwise
+        separate the two (Mironov 2012).
         """
         noise = torch.from_numpy(self._chance.normal(total.numel())).mul_(self._plan.noise / self._unit).round_()
         units = (total.double() / self._unit).round_().add_(noise.view(total.shape).to(self._device))

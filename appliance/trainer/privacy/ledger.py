@@ -1,9 +1,9 @@
-"""What all studies together have learned about the rows of a data set: a file that only the trainer writes.
+"""The privacy ledger: the budget that all studies have spent on one dataset. Only the trainer writes it.
 
-Each answer is written here before it leaves the trainer. So after a crash at any moment, the ledger has at least
-everything that was told. A repeated question gets the same answer, which costs nothing.
+Each release is recorded before it leaves the trainer, so the ledger never undercounts, even after a crash. A repeated
+query returns the cached result at no cost.
 
-Studies without a budget are not in the ledger: nobody can say how much they tell.
+Studies without a privacy budget are not recorded, because their privacy loss is unbounded.
 """
 
 from collections.abc import Callable
@@ -22,17 +22,17 @@ from appliance.trainer.privacy.accounting import SIZES, PrivacyPlan, PrivacySpen
 from appliance.trainer.privacy.secure_random import SecureRandom
 
 _NOTHING = 1e-12
-"""A smaller share of a budget is a rounding error."""
+"""Smaller budget fractions are rounding errors."""
 _DEALT_ONCE = "spent since each row is dealt out for itself"
-"""A key in ``answers``, not a field: version 0.1 refuses a file with unknown fields, but keeps all answers."""
+"""A key in ``answers``, not a field: version 0.1 rejects unknown fields but preserves all keys. Never change it."""
 
 
 class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
-    """One study's part of the ledger.
+    """One study's entry in the ledger.
 
     Attributes:
-        handed_in: the digest of the weights that were trained last.
-        answers: all other answers, by question.
+        handed_in: the digest of the most recently released weights.
+        answers: the cached results of all other queries, by query key.
     """
 
     study: StudyName
@@ -41,27 +41,27 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
     answers: dict[str, bytes] = {}
 
     def __post_init__(self) -> None:
-        """Refuse an entry whose answer for ``exact`` can't be read."""
+        """Reject an entry whose ``stable_spent`` can't be decoded."""
         _ = self.exact
 
     @classmethod
     def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
-        """Return the entry of a study that begins."""
+        """Return the entry for a new study."""
         spent = PrivacySpent(plan)
         return cls(study, spent, answers={_DEALT_ONCE: _encoded(spent)})
 
     @property
     def exact(self) -> PrivacySpent:
-        """The part of ``spent`` that counts exactly.
+        """The part of ``spent`` that was charged under a stable train/validation split.
 
-        The rest is from version 0.1, which chose a table's held-out rows anew whenever a row came or went.
+        The remainder is from version 0.1, which redrew a table's validation set whenever a row was added or removed.
         """
         known = self.answers.get(_DEALT_ONCE)
         rounds, shares = (0, 0.0) if known is None else msgspec.json.decode(known, type=tuple[int, float])
         return PrivacySpent(self.spent.plan, rounds, shares)
 
     def with_more(self, rounds: int = 0, share: float = 0.0) -> Self | None:
-        """Return the entry after these further costs; None if they exceed the study's own budget."""
+        """Return the entry after an additional charge, or None if that exceeds the study's budget."""
         spent, exact = self.spent.with_more(rounds, share), self.exact
         if spent is None:
             return None
@@ -74,10 +74,10 @@ def _encoded(exact: PrivacySpent) -> bytes:
 
 
 class Ledger:
-    """The ledger of one data set: ``NAME.json`` in a folder. One process at a time may use it."""
+    """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use it."""
 
     def __init__(self, folder: Path, data: DataName, limit: float | None) -> None:
-        """``limit``: the most epsilon that all studies together may spend; None: no limit. Raises StateError."""
+        """``limit`` is the maximum total epsilon over all studies, or None for no limit. Raises StateError."""
         open_folder(folder)
         self._path = folder / f"{data}.json"
         self._data = data
@@ -89,13 +89,13 @@ class Ledger:
         return self._entries.get(study)
 
     def put(self, study: Digest, entry: LedgerEntry) -> None:
-        """Write an entry durably, before the answer in it is told. Raises StateError."""
+        """Write an entry durably. Call this before releasing the result that it pays for. Raises StateError."""
         entries = {**self._entries, study: entry}
         write_atomically(self._path, msgspec.json.format(msgspec.json.encode(entries)))
         self._entries = entries
 
     def refusal(self, study: Digest, entry: LedgerEntry) -> str:
-        """Return why the data set's limit forbids this entry; empty if it is allowed."""
+        """Return an error message if this entry would exceed the dataset's epsilon limit, otherwise an empty string."""
         if self._limit is None:
             return ""
         others = (each for digest, each in self._entries.items() if digest != study)
@@ -103,8 +103,8 @@ class Ledger:
         if epsilon <= self._limit:
             return ""
         return (
-            f"the privacy budget of the data {self._data} is spent: to go on, the study {entry.study} would "
-            f"bring it to epsilon {epsilon:.3g}, and node.toml allows {self._limit:g} ([data.{self._data}] epsilon)"
+            f"the privacy budget of the data {self._data} is spent: continuing the study {entry.study} would "
+            f"bring it to epsilon {epsilon:.3g}, but node.toml allows {self._limit:g} ([data.{self._data}] epsilon)"
         )
 
     def _read(self) -> dict[Digest, LedgerEntry]:
@@ -112,8 +112,8 @@ class Ledger:
         try:
             return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            # A new ledger would forget what was told.
-            raise StateError(f"{self._path} is damaged ({error}); put it back from a backup") from None
+            # Starting a new ledger would lose track of the budget already spent.
+            raise StateError(f"{self._path} is damaged ({error}); restore it from a backup") from None
 
 
 def _epsilon_of(*entries: LedgerEntry) -> float:
@@ -127,11 +127,11 @@ def _is_some(spent: PrivacySpent) -> bool:
 
 
 class Account:
-    """A study's access to a ledger.
+    """Charges one study's releases to a ledger.
 
     Attributes:
-        plan: how the study spends its budget here.
-        chance: the source of all noise.
+        plan: the allocation of the study's budget at this site.
+        rng: the source of all noise.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Account:
         cases: int,
         chance: SecureRandom = SecureRandom(),  # noqa: B008 - has no state
     ) -> None:
-        """Open the account. A new one begins by telling, with noise, how many rows are trained on and held out.
+        """Open the account. A new account first pays for the noisy sizes of the training and validation sets.
 
         Raises PrivacyError if the data set's limit is already reached, and StateError.
         """
@@ -167,21 +167,21 @@ class Account:
         return _epsilon_of(self._entry)
 
     def require_round(self) -> None:
-        """Raise PrivacyError if there is not enough left for another round."""
+        """Raise PrivacyError if the remaining budget does not cover another round."""
         self._after_round()
 
     def pay_round(self, weights: Digest) -> None:
-        """Record that these trained weights are handed in. To hand in the same weights again costs nothing.
+        """Charge one round for releasing these weights. Releasing the same weights again is free.
 
-        Raises PrivacyError if there is not enough left, and StateError.
+        Raises PrivacyError if the remaining budget is insufficient, and StateError.
         """
         if weights != self._entry.handed_in:
             self._put(replace(self._after_round(), handed_in=weights))
 
     def answer(self, question: str, share: float, make: Callable[[], bytes]) -> bytes | None:
-        """Return a noisy answer about the rows: the one given before, or a new one for a share of the budget.
+        """Return the cached result of a noisy query, or compute it and charge a fraction of the budget.
 
-        None if there is not enough left. Raises StateError.
+        Returns None if the remaining budget is insufficient. Raises StateError.
         """
         known = self._entry.answers.get(question)
         entry = self._entry.with_more(share=share)
@@ -198,7 +198,7 @@ class Account:
         if entry is None:
             raise PrivacyError(
                 f"the study {self._study.name} has spent its privacy budget here: all {self.plan.rounds} rounds are "
-                "trained; to learn more, start another study"
+                "trained; to continue, start another study"
             )
         if refusal := self._ledger.refusal(self._study.digest, entry):
             raise PrivacyError(refusal)

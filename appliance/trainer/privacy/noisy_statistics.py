@@ -1,6 +1,6 @@
-"""What a site with a privacy budget tells about its rows besides the trained weights: a few sums, each with noise.
+"""Differentially private evaluation statistics and column statistics, by the Gaussian mechanism.
 
-A row can change each number by 1 at most, before the noise.
+Each released sum or count is scaled to sensitivity 1 before noise is added.
 """
 
 import math
@@ -19,27 +19,27 @@ from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Task
 
 _MOST_LOSS = 5.0
-"""Limits the loss of a single row, in both directions. A model that guesses among ten classes has a loss of 2.3."""
+"""Clipping bound for a sample's absolute loss. For reference, guessing among ten classes gives a loss of 2.3."""
 _RIGHT = 0.8
-"""Share of a judgement's budget for the number of right answers, by which models are compared. The loss has the
-rest."""
+"""Fraction of an evaluation's budget for the number of correct predictions, by which models are compared. The loss gets
+the remainder."""
 _MOST_NOISE = 0.05
-"""As a share of the held-out rows. A site with more noise than this tells nothing about them."""
+"""Limit on sigma relative to the size of the validation set. Above it, the site reports no evaluation statistics."""
 _MILLION = 1_000_000
 _TAIL = 0.05
 _SPREADS = 3.29
 """Standard deviations between the 5 % and the 95 % quantile of a normal distribution."""
 _STEPS = 20
-"""Steps of a search for a quantile. They find three decimal digits."""
+"""Steps of the binary search for a quantile, enough for three significant digits."""
 _FARTHEST = 2.0**57
-"""Quantiles are searched between this number and its negative."""
+"""Bound on the absolute value of a quantile."""
 
 
 class PerSampleEvaluator(Evaluator):
-    """Counts right answers and losses row by row, so that each row's part has a limit. Counts nothing by class.
+    """Evaluates each sample separately, to bound its contribution. Computes no per-class statistics.
 
     Attributes:
-        has_right: whether this task has right and wrong answers.
+        has_accuracy: whether the task defines correct predictions.
     """
 
     def __init__(self, task: Task, device: torch.device, threads: int, batch_size: int) -> None:
@@ -57,16 +57,16 @@ class PerSampleEvaluator(Evaluator):
 
 
 def tells_quality(plan: PrivacyPlan) -> bool:
-    """Tell whether this site has enough held-out rows to judge a model despite the noise."""
+    """Return whether the validation set is large enough for a noisy evaluation to be meaningful."""
     return plan.noise_of(_RIGHT * plan.judging) <= _MOST_NOISE * plan.cases
 
 
 def with_noise(counts: Counts, plan: PrivacyPlan, chance: SecureRandom, *, has_right: bool = True) -> Counts:
-    """Return the counts of a ``PerSampleEvaluator`` with noise, at the cost of ``plan.judging``.
+    """Add noise to the statistics of a ``PerSampleEvaluator``. Costs ``plan.evaluation_fraction`` of the budget.
 
-    ``has_right``: as in ``PerSampleEvaluator``. If it is false, as for amounts, the noise must not look like an accuracy.
+    If ``has_accuracy`` is false, as in regression, the correct count stays 0, so noise is not mistaken for accuracy.
     """
-    shares = (_RIGHT, 1 - _RIGHT) if has_right else (1.0, 1.0)  # then only the loss is told
+    shares = (_RIGHT, 1 - _RIGHT) if has_right else (1.0, 1.0)  # without accuracy, only the loss is released
     right, loss = chance.normal(2) * [plan.noise_of(share * plan.judging) for share in shares]
     noisy = min(max(counts.right + round(right), 0), plan.cases) if has_right else 0
     most = round(_MOST_LOSS * _MILLION * plan.cases)
@@ -77,11 +77,11 @@ def with_noise(counts: Counts, plan: PrivacyPlan, chance: SecureRandom, *, has_r
 def described(
     table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, ends: tuple[float, float] | None = None
 ) -> ColumnSums:
-    """Return the sums of made-up rows with about the same mean and spread as the columns of a table, [rows, columns].
+    """Return synthetic column sums that approximate each mean and standard deviation of a table [rows, columns].
 
-    They cost ``COLUMNS`` of the budget.
+    Costs ``COLUMNS_FRACTION`` of the budget.
 
-    ``ends``: the least and the largest possible value of the last column, in which no value is missing; None: unknown.
+    ``bounds`` are the minimum and maximum of the last column, which must have no missing values; None if unknown.
     """
     if ends is None:
         return _searched(table, plan, chance, COLUMNS)
@@ -92,24 +92,24 @@ def described(
 def _bounded(
     values: NDArray[np.floating], ends: tuple[float, float], plan: PrivacyPlan, chance: SecureRandom, share: float
 ) -> ColumnSums:
-    """Estimate mean and spread from two noisy sums, of values and of squares. A row changes each by 1 at most."""
+    """Estimate mean and standard deviation from noisy sums of the values and their squares, each of sensitivity 1."""
     middle, half = sum(ends) / 2, (ends[1] - ends[0]) / 2
     scaled = ((values.astype(np.float64) - middle) / half).clip(-1, 1)
     noise = plan.noise_of(share) * math.sqrt(2)
     sums = np.array([scaled.sum(), np.square(scaled).sum()])
-    # In multiples of a small unit, as in ``PrivateFitting``.
+    # Rounded to a fixed grid, as in ``DpSgdLoop``.
     total, squares = (np.rint(_MILLION * sums) + np.rint(_MILLION * noise * chance.normal(2))) / _MILLION
     mean = min(max(total / plan.rows, -1.0), 1.0)
-    spread = math.sqrt(min(max(squares / plan.rows - mean**2, noise / plan.rows), 1.0))  # the noise hides a smaller one
+    spread = math.sqrt(min(max(squares / plan.rows - mean**2, noise / plan.rows), 1.0))  # floored at the noise level
     told = np.array([[middle + half * mean], [half * spread], [plan.rows]])
     return _made_up(told[0], told[1], told[2], plan)
 
 
 def _searched(table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, share: float) -> ColumnSums:
-    """Estimate each column's mean and spread from its 5 % and 95 % quantiles.
+    """Estimate each column's mean and standard deviation from its 5% and 95% quantiles.
 
-    In a sum, a single value could have any size. The quantiles are found by noisy counts instead, which a row can
-    change by 1 at most.
+    A sum of unbounded values has unbounded sensitivity. The quantiles are found by binary search over noisy counts
+    instead, which have sensitivity 1.
     """
     known, order = np.isfinite(table), _order_of(table)
     noise = plan.noise_of(share) * math.sqrt(table.shape[1] * (1 + 2 * _STEPS))
@@ -125,7 +125,7 @@ def _searched(table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRand
 def _made_up(
     middle: NDArray[np.float64], spread: NDArray[np.float64], values: NDArray[np.float64], plan: PrivacyPlan
 ) -> ColumnSums:
-    """Return the sums of made-up columns with this mean, this spread and this number of values."""
+    """Return the sums of synthetic columns with the given means, standard deviations and value counts."""
     ten = ColumnSums.of(np.stack([middle - spread, middle + spread] * (LEAST_ROWS // 2))).columns
     return ColumnSums(
         tuple(
@@ -140,7 +140,7 @@ def _made_up(
 def _point(
     order: NDArray[np.int64], count: Callable[[NDArray[np.bool_]], NDArray[np.float64]], wanted: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Return for each column the number that has ``wanted`` of the column's values below it."""
+    """Return, for each column, the threshold that has ``rank`` values below it according to the noisy ``count``."""
     high = np.full(order.shape[1], _order_of(np.float32(_FARTHEST)))
     low = -high
     for _ in range(_STEPS):
@@ -152,7 +152,7 @@ def _point(
 
 
 def _order_of(numbers: NDArray[np.floating] | np.float32) -> NDArray[np.int64]:
-    """Return whole numbers in the order of these floats; half of them are between -1 and 1."""
+    """Map floats to integers, preserving their order. Half of the integer range represents [-1, 1]."""
     bits = np.asarray(numbers, np.float32).view(np.int32).astype(np.int64)
     order: NDArray[np.int64] = np.where(bits < 0, -(bits & 0x7FFFFFFF), bits)
     return order

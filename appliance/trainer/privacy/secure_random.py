@@ -1,4 +1,4 @@
-"""Random numbers that nobody can guess or repeat: from the operating system, never from a seed."""
+"""Cryptographically secure random numbers for differential privacy: from the operating system, never seeded."""
 
 import math
 import secrets
@@ -16,16 +16,16 @@ class SecureRandom:
         self._random = random
 
     def normal(self, count: int) -> NDArray[np.float64]:
-        """Return numbers of the standard normal distribution (Box and Muller 1958)."""
+        """Return standard normal variates (Box and Muller 1958)."""
         pairs = -(-count // 2)
         radius = np.sqrt(-2 * np.log(self._uniform(pairs)))
         angle = 2 * math.pi * self._uniform(pairs)
         return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
 
     def some(self, rows: int, rate: float) -> NDArray[np.int64]:
-        """Return the places of randomly chosen rows, ascending; each is chosen independently, with this probability.
+        """Return the sorted indices of a Poisson sample, which includes each index independently with ``sample_rate``.
 
-        It draws the gaps between the chosen rows, so the time depends on their number, not on ``rows``.
+        Draws the geometric gaps between indices, so the time depends on the sample's size, not on ``num_samples``.
         """
         if rate >= 1:
             return np.arange(rows)
@@ -37,6 +37,6 @@ class SecureRandom:
         return places[places < rows]
 
     def _uniform(self, count: int) -> NDArray[np.float64]:
-        """Return numbers above 0 and up to 1, with 53 random bits each."""
+        """Return uniform variates in (0, 1], with 53 random bits each."""
         bits = np.frombuffer(self._random(8 * count), np.uint64) >> np.uint64(11)
         return (bits.astype(np.float64) + 1) * 2.0**-53

@@ -1,1 +1,1 @@
-"""Learning from tables such as those of banks and hospitals."""
+"""The built-in task for tabular data: classification and regression on CSV or Parquet files."""

@@ -1,4 +1,4 @@
-"""Gradient boosted trees on a table's rows: LightGBM grows them, and is not needed to use them."""
+"""Fits gradient-boosted trees with LightGBM. Inference (``tree_model``) does not need LightGBM."""
 
 import importlib.util
 from collections.abc import Callable
@@ -14,11 +14,10 @@ from appliance.trainer.tabular.tree_model import DEPTH, packed
 
 _MOST_ROUNDS = 300
 _MOST_TREES = 3000
-"""The most trees. Each boosting round grows one for each class."""
+"""Limit on the total number of trees. Each boosting round adds one per class."""
 _PATIENCE = 10
-"""Boosting rounds without a better loss on the held-out rows, after which growing ends."""
+"""Early stopping: the number of boosting rounds without improvement in validation loss."""
 _FEWEST = 10
-"""The fewest rows in a leaf."""
 _LISTEN_S = 0.05
 _CURE = "install LightGBM with: pip install 'p2pfl-node[trees]'"
 
@@ -29,15 +28,15 @@ def is_available() -> bool:
 
 
 def grow(task: TabularTask, *, seed: int, threads: int, heard: Callable[[], bool]) -> bytes | None:
-    """Return trees for ``forest.trees_in``, as many as are best on the held-out rows.
+    """Fit trees with early stopping on the validation set, and return them serialized for ``tree_model.load_trees``.
 
-    Works with any rows. A class without rows gets the probability of half a row. If nothing can be learned, as from ten
-    rows or a single class, every answer is the frequency of each class at this site.
+    Accepts any training set. An absent class gets a pseudo-count of 0.5. If nothing can be learned, as from ten samples
+    or a single class, the model predicts this site's class frequencies.
 
     Args:
-        threads: how many threads LightGBM uses.
-        heard: is called every 0.05 s; if it returns True, return None at once. LightGBM's current step ends in the
-            background: with a million rows, within some seconds.
+        threads: the number of LightGBM threads.
+        should_stop: polled every 0.05 s; if it returns True, this returns None immediately. LightGBM finishes its
+            current iteration in the background, which takes a few seconds for a million samples.
 
     Raises:
         OperatorError: LightGBM is not installed, or can't be loaded.
@@ -60,8 +59,8 @@ def _grow(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
         import lightgbm  # noqa: PLC0415 - optional, and takes a second
     except ImportError:
         raise OperatorError(f"trees need LightGBM, which is not installed: {_CURE}") from None
-    except OSError as error:  # libgomp is missing, which the system has to provide
-        raise OperatorError(f"LightGBM can't be loaded ({error}); install the system's package libgomp") from None
+    except OSError as error:  # libgomp, a system library, is missing
+        raise OperatorError(f"LightGBM can't be loaded ({error}); install the system package libgomp") from None
 
     def listen(_: object) -> None:
         if stop.is_set():
@@ -81,14 +80,14 @@ def _grow(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
         "min_data_in_leaf": _FEWEST,
         "min_data_per_group": 10,
         "lambda_l2": 1.0,
-        # Each tree uses some of the rows, each split some of the columns. With about a hundred rows, that helps most.
+        # Subsample rows per tree and columns per split. This helps most on datasets of about a hundred rows.
         "bagging_fraction": 0.7,
         "bagging_freq": 1,
         "feature_fraction_bynode": 0.5,
         "seed": seed,
         "num_threads": threads,
         "deterministic": True,
-        "force_row_wise": True,  # otherwise LightGBM measures what is faster
+        "force_row_wise": True,  # otherwise LightGBM chooses by timing both layouts
         "verbosity": -1,
     }
 

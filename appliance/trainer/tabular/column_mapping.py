@@ -1,4 +1,4 @@
-"""A site's own names for a study's columns and values: two tables in its ``node.toml``."""
+"""Maps a study's column names and values to a site's, as configured in two tables of ``node.toml``."""
 
 from collections.abc import Mapping
 
@@ -9,7 +9,7 @@ from appliance.trainer.tabular.value_matching import plain
 
 
 class ColumnMapping:
-    """The names in one data set. Without a data set, all names are the study's."""
+    """The column and value mapping of one dataset. Without a dataset, it is the identity mapping."""
 
     def __init__(self, data: Data | None = None) -> None:
         columns = {} if data is None or data.columns is UNSET else data.columns
@@ -21,7 +21,7 @@ class ColumnMapping:
         }
 
     def own(self, column: str) -> str | None:
-        """Return this site's name for a study's column; None if node.toml says that the site has no such column."""
+        """Return this site's name for a study column, or None if node.toml declares the column absent."""
         own = self._columns.get(plain(column), column)
         return str(own) if own else None
 
@@ -30,5 +30,5 @@ class ColumnMapping:
         return self._studies.get(plain(own), own)
 
     def values(self, column: str) -> Mapping[str, str]:
-        """Return the study's values by this site's codes in a column; ``plain`` has been applied to the codes."""
+        """Return the mapping from this site's normalized codes in a column to the study's values."""
         return self._values.get(plain(column), {})

@@ -1,4 +1,4 @@
-"""Reads CSV files from people and spreadsheets, with various encodings, separators and decimal marks."""
+"""Reads hand-written and spreadsheet-exported CSV files: detects the encoding and the separator, and checks quoting."""
 
 import codecs
 import csv
@@ -18,9 +18,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import shown
 from appliance.trainer.tabular.value_matching import UNKNOWN, plain
 
-# Finds the encoding of a text file.
-
-
 _CHUNK = 2**20
 _LETTERS = rb"\xc4\xd6\xdc\xe4\xf6\xfc\xdf\xc9\xe9\xd3\xf3"
 """ÄÖÜäöüßÉéÓó: these letters have the same bytes in all of Windows' encodings for Latin alphabets. Other bytes are
@@ -30,22 +27,22 @@ _SIGNS = rb"\x80\xa0\xa7\xb0"
 _HIGH = rb"\x80-\xff"
 _DOUBTFUL = re.compile(
     rb"[^\x00-\x7f" + _LETTERS + _SIGNS + rb"]"
-    # A word without any ASCII letter is in another alphabet. A sign within a word is a letter from DOS or an old Mac.
+    # A word with no ASCII letter suggests another alphabet. A symbol inside a word suggests a DOS or Mac Roman letter.
     rb"|(?<![A-Za-z" + _HIGH + rb"])[" + _LETTERS + rb"]+(?![A-Za-z" + _HIGH + rb"])"
     rb"|(?<=[A-Za-z" + _HIGH + rb"])[" + _SIGNS + rb"]"
 )
 
 
 _NOTHING = re.compile(rb"[\x81\x8d\x8f\x90\x9d]")
-"""Bytes that have no meaning in Windows-1252."""
+"""Bytes that are undefined in Windows-1252."""
 
 
 class TextEncoding(NamedTuple):
     """The encoding of a text file.
 
     Attributes:
-        name: UTF-8, UTF-16 with a byte order mark, or cp1252, which Windows uses in western Europe.
-        doubtful: the first line with bytes that are other letters in another country's encoding, if there is one.
+        name: UTF-8, UTF-16 with a byte order mark, or cp1252 (Windows, Western Europe).
+        ambiguous_line: the first line with bytes that mean different letters in other code pages, if any.
     """
 
     name: str
@@ -53,7 +50,7 @@ class TextEncoding(NamedTuple):
     doubtful: int | None = None
 
     def is_doubtful(self, text: str) -> bool:
-        """Tell whether a text of the file might be in another country's encoding."""
+        """Return whether a string from the file might have been written in another code page."""
         return self.doubtful is not None and _DOUBTFUL.search(text.encode(self.name)) is not None
 
 
@@ -82,7 +79,7 @@ def encoding_of(path: Path) -> TextEncoding:
             decoder.decode(b"", final=True)
         except UnicodeDecodeError:
             if encoding == "utf-16":
-                raise OperatorError(f"{path} is damaged: it begins as UTF-16, and goes on otherwise") from None
+                raise OperatorError(f"{path} is damaged: it starts as UTF-16 but is not valid UTF-16") from None
             return _windows(path)
     return TextEncoding(encoding, has_quotes)
 
@@ -102,19 +99,16 @@ def _windows(path: Path) -> TextEncoding:
     return TextEncoding("cp1252", has_quotes, doubtful)
 
 
-# Finds quotes in a CSV file that open and never close: all text between two of them would become one value.
-
-
 _CHARACTERS = 2**20
 LONGEST = 2**30
-"""The most characters that a value may have."""
-csv.field_size_limit(LONGEST)  # else 131,072, and longer texts are an error
+"""The maximum length of a field, in characters."""
+csv.field_size_limit(LONGEST)  # the default of 131,072 rejects longer fields
 _QUOTE, _BREAK = ord('"'), ord("\n")
 _SHOWN = 20
 
 
 def require_closed(path: Path, encoding: str, separator: str) -> None:
-    """Raise OperatorError, which names the line, if a quote opens or closes in the wrong place."""
+    """Raise OperatorError, naming the line, if a quote is misplaced. An unclosed quote would merge several rows."""
     if _fit(path, encoding, separator):
         return
     width = 0
@@ -125,7 +119,7 @@ def require_closed(path: Path, encoding: str, separator: str) -> None:
         for value in values:
             if _has_rows(value, separator, width):
                 raise OperatorError(f"{path}: line {line}: {_open(value)}")
-    # A quote after a space is a part of the value, unless a reader skips spaces.
+    # A quote after a space is literal unless the reader skips spaces, so the two interpretations may differ.
     both = zip(_records(path, encoding, separator), _records(path, encoding, separator, skips=True), strict=False)
     for (line, values), (_, others) in both:
         if others is None or [*map(str.strip, values or ())] != [*map(str.strip, others)]:
@@ -135,7 +129,7 @@ def require_closed(path: Path, encoding: str, separator: str) -> None:
 def _records(
     path: Path, encoding: str, separator: str, *, skips: bool = False
 ) -> Iterator[tuple[int, list[str] | None]]:
-    """Yield the number of each record's first line, and its values. At a wrong quote, yield None as values, and end."""
+    """Yield each record's starting line number and fields. On a quoting error, yield None as the fields and stop."""
     with path.open(encoding=encoding, newline="") as file:
         reader = csv.reader(file, delimiter=separator, strict=True, skipinitialspace=skips)
         line = 1
@@ -150,13 +144,13 @@ def _records(
 def _open(value: str) -> str:
     begin = value.splitlines()[0] if value else ""
     return (
-        f"a quote opens before {begin[:_SHOWN]!r}, and does not close at the end of that value; remove it, or write "
-        'quotes within a value twice ("")'
+        f"the quote before {begin[:_SHOWN]!r} is not closed at the end of that value; remove it, or double the "
+        'quotes within a value ("")'
     )
 
 
 def _has_rows(value: str, separator: str, width: int) -> bool:
-    """Tell whether a value consists of whole rows, not of a text of several lines, where spaces follow the commas."""
+    """Return whether a field looks like swallowed rows rather than multi-line prose, where spaces follow commas."""
     breaks, separators = value.count("\n"), value.count(separator)
     if not breaks or not separators or separators != breaks * (width - 1):
         return False
@@ -164,7 +158,7 @@ def _has_rows(value: str, separator: str, width: int) -> bool:
 
 
 def _after_quote(path: Path, encoding: str, separator: str, line: int) -> str:
-    """Return what follows the first quote that opens a value in a line and does not close there."""
+    """Return the text after the first unclosed opening quote in a line."""
     with path.open(encoding=encoding, newline="") as file:
         text = next(text for number, text in enumerate(file, start=1) if number == line).rstrip("\r\n")
     for value in text.split(separator):
@@ -174,9 +168,9 @@ def _after_quote(path: Path, encoding: str, separator: str, line: int) -> str:
 
 
 def _fit(path: Path, encoding: str, separator: str) -> bool:
-    """Tell whether each quote that opens stands at a value's beginning, and each that closes at its end.
+    """Return whether all quotes are at field boundaries, by a fast vectorized check.
 
-    Also False if a value may hold whole rows: a quote that was never closed can look like that.
+    Also returns False if a field may contain whole rows, which can be the result of an unclosed quote.
     """
     edges = np.zeros(256, bool)
     edges[[ord(separator), _BREAK, ord("\r"), _QUOTE]] = True
@@ -198,7 +192,7 @@ def _fit(path: Path, encoding: str, separator: str) -> bool:
 
 
 def _overlapping(path: Path, encoding: str) -> Iterator["np.ndarray[tuple[int], np.dtype[np.uint8]]"]:
-    """Yield the file's bytes as UTF-8: each byte once between the first and the last one of a part."""
+    """Yield the file as UTF-8 chunks that overlap, so that each byte is in the interior of exactly one chunk."""
     rest = b"\n"
     with path.open(encoding=encoding, newline="") as file:
         while text := file.read(_CHARACTERS):
@@ -209,21 +203,21 @@ def _overlapping(path: Path, encoding: str) -> Iterator["np.ndarray[tuple[int], 
 
 
 _SEPARATORS = "\t|;,"
-"""If several fit, the first is taken: texts often have a comma, and hardly ever a tab."""
+"""In tie-breaking order: text fields often contain commas, but rarely tabs."""
 _NAMED = re.compile(r"sep=([,;\t|])\s*", re.IGNORECASE)
-"""A first line that tells Excel the separator."""
+"""Excel's optional first line, which declares the separator."""
 _SAMPLE = 64 * 1024
 _BLOCK = 2**20
 _TITLES = 20
-"""In how many lines the columns' names are searched."""
+"""The number of leading records in which a misplaced header is searched."""
 
 
 class CsvFile:
     """A CSV file.
 
     Attributes:
-        names: the columns' names, from the first line.
-        usual: the decimal mark if no number decides; empty if it could be a point or a comma.
+        names: the column names from the header.
+        default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
     """
 
     def __init__(self, path: Path) -> None:
@@ -241,15 +235,15 @@ class CsvFile:
         self.usual = "." if self._separator == "," else ""
 
     def read(self, numbers: Collection[int], texts: Collection[int]) -> dict[int, pa.ChunkedArray]:
-        """Return columns by their places. Columns of numbers are float32 if PyArrow can read them directly, else texts.
+        """Return columns by index. Numeric columns are float32 if PyArrow can parse them directly, otherwise strings.
 
-        Raises OperatorError if the rows don't have the same number of values.
+        Raises OperatorError if the rows differ in their number of fields.
         """
         if self.usual:
             try:
                 return self._read(dict.fromkeys(numbers, pa.float32()) | dict.fromkeys(texts, pa.string()))
             except pa.ArrowInvalid:
-                pass  # a row has too many or too few values, or a number isn't plain
+                pass  # a row has the wrong number of fields, or a number is in a non-standard format
         try:
             return self._read(dict.fromkeys([*numbers, *texts], pa.string()))
         except pa.ArrowInvalid as error:
@@ -268,8 +262,8 @@ class CsvFile:
             found = pyarrow.csv.read_csv(
                 self._path,
                 pyarrow.csv.ReadOptions(
-                    # Both the handler and a decoder are Python's objects. If one of PyArrow's threads frees such an
-                    # object while Python ends, the process aborts.
+                    # The row handler and the decoder are Python objects. If a PyArrow thread frees one during
+                    # interpreter shutdown, the process aborts.
                     use_threads=encoding == "utf8" and not skips_blanks,
                     encoding=encoding,
                     skip_rows=self._header - 1,
@@ -297,32 +291,32 @@ class CsvFile:
         return dict(zip(types, found.columns, strict=True))
 
     def read_all(self) -> dict[int, pa.ChunkedArray]:
-        """Return all columns as texts. Raises OperatorError as ``read`` does, and if the encoding is ambiguous."""
+        """Return all columns as strings. Raises OperatorError like ``read``, and if the encoding is ambiguous."""
         if self.encoding.doubtful is not None:
             raise not_utf8(f"{self._path}: line {self.encoding.doubtful}")
         return self.read((), range(len(self.names)))
 
-    # --- for people who search a mistake -----------------------------------------------------------------------------
+    # --- error locations ---------------------------------------------------------------------------------------------
 
     def line_of(self, row: int) -> int:
-        """Return the number of the line in which a row begins; rows count from 0."""
+        """Return the line number at which a zero-based row starts."""
         return next(line for number, (line, _) in enumerate(self._records(), start=-1) if number == row)
 
     def named_in(self, name: str) -> int | None:
-        """Return the line with a column's name if other lines stand above it, such as a title or a date."""
+        """Return the line that contains a column name, if the header is preceded by other lines such as a title."""
         wanted = plain(name)
         lines = islice(self._records(), 1, _TITLES)
         return next((line for line, values in lines if wanted in map(plain, values)), None)
 
     def _other_length(self) -> str:
-        """Describe the first row that has more or fewer values than the first line; empty if all rows fit."""
+        """Describe the first row whose field count differs from the header's; empty if there is none."""
         for line, values in self._records():
             if len(values) != len(self.names):
-                return f"line {line} has {len(values)} values, and the first line names {len(self.names)} columns"
+                return f"line {line} has {len(values)} values, but the header has {len(self.names)} columns"
         return ""
 
     def _records(self) -> Iterator[tuple[int, list[str]]]:
-        """Yield the columns' names, then each row's values, always with the number of the line where they begin."""
+        """Yield the header and then each row, together with its starting line number."""
         with self._path.open(encoding=self.encoding.name, newline="") as file:
             reader = csv.reader(file, delimiter=self._separator)
             line, width = 1, 0
@@ -335,16 +329,16 @@ class CsvFile:
 
 
 def _separator_of(sample: str) -> str:
-    """Return the separator with which the most rows have the same number of values."""
+    """Return the declared separator, or else the one that gives the most consistent field counts."""
     if chosen := _NAMED.match(sample):
         return chosen[1]
     return max(_SEPARATORS, key=lambda separator: _regularity(sample, separator))
 
 
 def _regularity(sample: str, separator: str) -> float:
-    """Return the share of rows that have the most frequent number of values, if that is more than one."""
+    """Return the fraction of rows that have the most common field count, ignoring counts of one."""
     rows = [row for row in csv.reader(io.StringIO(sample, newline=""), delimiter=separator) if "".join(row).strip()]
     if len(sample) == _SAMPLE and len(rows) > 1:
-        del rows[-1]  # the sample may cut it off
+        del rows[-1]  # may be truncated
     widths = Counter(len(row) for row in rows if len(row) > 1)
     return max(widths.values(), default=0) / max(len(rows), 1)

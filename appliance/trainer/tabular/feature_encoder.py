@@ -1,4 +1,4 @@
-"""Encodes a table's rows as numbers, in the same way at every site."""
+"""Feature encoding for tables, identical at every site."""
 
 import zlib
 from collections.abc import Sequence
@@ -18,18 +18,18 @@ from appliance.trainer.tabular.value_matching import is_unknown, plain
 __all__ = ["Encoder", "Options", "parse", "rows_of", "table_of"]
 
 _FARTHEST = 10.0
-"""In units of the spread: larger numbers are cut off, because one extreme value would hide all others."""
+"""Standardized values are clipped to this bound, so that a single outlier can't dominate."""
 
 
 class Encoder(nn.Module):
-    """The network's first layer: turns a table's rows into scaled inputs.
+    """The network's first layer: standardizes numeric features and one-hot encodes categorical ones.
 
-    A row in memory is [numbers..., codes...], float32: NaN is a missing number, and code 0 a missing category.
+    An input row is float32 [numeric values..., category codes...]. NaN is a missing number, code 0 a missing category.
 
     Attributes:
-        pooled: statistics over all sites (``aggregation.sums``) of the numbers and their logarithms, and of a label
-            that is an amount. They are part of the model, so no other file is needed.
-        width: how many numbers the layer returns for a row.
+        pooled: statistics over all sites (``aggregation.column_statistics``) of the numeric features, their logarithms
+            and a regression target. They are part of the model, so no separate file is needed.
+        width: the number of output features.
     """
 
     def __init__(self, options: Options) -> None:
@@ -47,18 +47,18 @@ class Encoder(nn.Module):
         self.width = 3 * self._numbers + len(places)
 
     def numbers(self, rows: Tensor) -> Tensor:
-        """Return each number and its logarithm: for amounts and times, both are useful."""
+        """Return the numeric features and their signed logarithms. For amounts and durations, both are useful."""
         numbers = rows[:, : self._numbers]
         return torch.cat([numbers, numbers.sign() * numbers.abs().log1p()], dim=1)
 
     @property
     def label(self) -> Tensor:
-        """The mean and the spread of a label that is an amount."""
+        """The mean and standard deviation of the regression target."""
         mean, spread = self.pooled[2:, -1]
         return torch.stack([mean, torch.where(spread > 0, spread, 1.0)])
 
     def forward(self, rows: Tensor) -> Tensor:
-        """Return the scaled numbers, a flag for each missing one, and the categories one-hot encoded."""
+        """Return the standardized numeric features, their missing-value indicators, and the one-hot categories."""
         _, _, mean, spread = self.pooled[:, : 2 * self._numbers]
         scaled = (self.numbers(rows) - mean) / torch.where(spread > 0, spread, 1.0)
         missing = torch.isnan(scaled)
@@ -68,7 +68,7 @@ class Encoder(nn.Module):
 
 
 def table_of(path: Path, options: Options, naming: ColumnMapping | None) -> Table:
-    """Read the columns that a study learns from, and its label. Raises OperatorError."""
+    """Read a study's feature columns and label column. Raises OperatorError."""
     if options.classes:
         return Table(path, options.numbers, [options.label, *options.categories], naming)
     try:
@@ -76,12 +76,12 @@ def table_of(path: Path, options: Options, naming: ColumnMapping | None) -> Tabl
     except NumbersError as error:
         if error.name != options.label:
             raise
-        advice = "If these are no amounts, the study must name them: classes = [...] in task.options"
+        advice = "If the labels are classes, the study must list them: classes = [...] in task.options"
         raise OperatorError(f"{error}. {advice}") from None
 
 
 def rows_of(table: Table, options: Options) -> NDArray[np.float32]:
-    """Return a table's rows in memory's format, see ``Encoder``."""
+    """Return a table's feature matrix, in the input format of ``Encoder``."""
     found = np.empty((table.rows, len(options.numbers) + len(options.categories)), np.float32)
     for place, name in enumerate(options.numbers):
         found[:, place] = table.numbers(name)
@@ -91,7 +91,7 @@ def rows_of(table: Table, options: Options) -> NDArray[np.float32]:
 
 
 def _codes(values: Sequence[str], places: NDArray[np.int64], wanted: Sequence[str] | int) -> NDArray[np.float32]:
-    """Return each row's code: 0 if the value is missing, else from 1. Values that the study lists are never missing."""
+    """Return each row's category code: 0 if missing, otherwise from 1. Values listed by the study are never missing."""
     if isinstance(wanted, int):
         codes = [0 if is_unknown(value) else 1 + zlib.crc32(value.encode()) % wanted for value in values]
     else:

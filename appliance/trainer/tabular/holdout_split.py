@@ -1,4 +1,4 @@
-"""Which rows are trained on, and which are held out: for each row, its own content decides."""
+"""A stable train/validation split, based on a hash of each row's content."""
 
 import hashlib
 
@@ -12,13 +12,13 @@ _FIRST, _SECOND = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
 def held_out(
     rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], share: float, seed: int
 ) -> NDArray[np.bool_]:
-    """Return for each row whether it is held out.
+    """Return a mask of the rows that belong to the validation set.
 
-    A hash of the row decides, so the result stays the same when other rows come or go, or when their order changes. The
-    privacy budget relies on that. Equal rows are numbered, and the number is hashed too: otherwise all copies of a
-    frequent row would be on the same side.
+    A row's assignment depends on its hash, so it is unaffected by adding, removing or reordering other rows. The
+    differential privacy guarantee relies on this. Duplicates are numbered, and the number is hashed too; otherwise all
+    copies of a frequent row would end up in the same set.
 
-    If a site with very few rows has none on one side, the row with the nearest hash changes sides.
+    If one of the sets would be empty, as can happen with very few rows, the row with the nearest hash is moved to it.
     """
     chance = _chances(rows, labels, seed)
     found = chance < share
@@ -29,17 +29,17 @@ def held_out(
 
 
 def _chances(rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], seed: int) -> NDArray[np.float64]:
-    """Return a pseudorandom number from 0 to 1 for each row."""
+    """Return a pseudorandom number in [0, 1] for each row."""
     key = hashlib.shake_256(f"held out {seed}".encode()).digest(8 * (rows.shape[1] + 1))
     factors = np.frombuffer(key, "<u8").astype(np.uint64) | np.uint64(1)
     numbers = np.ascontiguousarray(rows).view(np.uint32)
-    # Multilinear hashing (Carter and Wegman 1979): different rows hardly ever have the same sum.
+    # Multilinear hashing (Carter and Wegman 1979): different rows rarely collide.
     content = np.einsum("ij,j->i", numbers, factors[1:], dtype=np.uint64, casting="unsafe") + labels * factors[0]
     return _mixed(_mixed(content) + _ODD * _copies(content)) / 2.0**64
 
 
 def _copies(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Return for each value how many equal ones come before it."""
+    """Return, for each value, the number of equal values before it."""
     order = np.argsort(values, kind="stable")
     ranked = values[order]
     is_first = np.append(True, ranked[1:] != ranked[:-1])
@@ -50,7 +50,7 @@ def _copies(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def _mixed(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Return hashes in which each bit depends on all bits of the value (Steele, Lea and Flood 2014, SplitMix64)."""
+    """Apply the SplitMix64 mixing function (Steele, Lea and Flood 2014), so that each bit depends on all input bits."""
     values = values + _ODD
     values = (values ^ (values >> np.uint64(30))) * _FIRST
     values = (values ^ (values >> np.uint64(27))) * _SECOND

@@ -1,4 +1,4 @@
-"""Reads numbers from texts, with decimal points or commas, and refuses ambiguous ones."""
+"""Parses numbers with decimal points or decimal commas, and rejects ambiguous ones."""
 
 from collections.abc import Mapping
 
@@ -13,11 +13,11 @@ _UNKNOWN = pa.array(sorted(UNKNOWN))
 
 
 class NotANumberError(ValueError):
-    """A value should be a number, and is not.
+    """A value in a numeric column can't be parsed.
 
     Attributes:
         column: the column's key.
-        row: from 0.
+        row: the zero-based row index.
     """
 
     def __init__(self, column: int, row: int, why: str) -> None:
@@ -31,13 +31,13 @@ def numbers_in(
     usual: str = "",
     kind: pa.DataType = pa.float32(),  # noqa: B008 - never changes
 ) -> dict[int, pa.ChunkedArray]:
-    """Return columns of texts as numbers; null is a missing value.
+    """Parse string columns as numbers. Missing values become null.
 
-    In 1.234 or 1,234, the mark may be a thousands separator. The other numbers in all these columns decide: if one has
-    a mark that can only be decimal, as in 0.5, this is the decimal mark of all.
+    In 1.234 or 1,234, the mark may be a thousands separator. The other values of all given columns disambiguate it: a
+    mark that can only be decimal, as in 0.5, is taken as the decimal mark everywhere.
 
     Args:
-        usual: the file's decimal mark, used if no number decides.
+        default_decimal: the decimal mark to assume if no value disambiguates it.
 
     Raises NotANumberError.
     """
@@ -54,13 +54,13 @@ def numbers_in(
 
 
 def known(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return a column of texts without the spaces around them; null is a missing value."""
+    """Strip whitespace from a string column, and replace missing-value markers with null."""
     text = pc.utf8_trim_whitespace(column)
     return pc.if_else(pc.is_in(text, value_set=_UNKNOWN), None, text)
 
 
 def _may_be_thousands(text: pa.ChunkedArray) -> bool:
-    """Tell whether exactly three digits follow each mark."""
+    """Return whether every point or comma in the column could be a thousands separator."""
     marked = (chunk.filter(pc.match_substring_regex(chunk, "[.,]")) for chunk in text.chunks)
     return all(pc.all(pc.match_substring_regex(chunk, _THOUSANDS)).as_py() for chunk in marked)
 
@@ -88,11 +88,11 @@ def _converted(
 
 
 def _refuse_both(key: int, text: pa.ChunkedArray, sure: set[str]) -> None:
-    """Raise NotANumberError for a column with points and commas; name the first value that differs from the others."""
+    """Raise NotANumberError for a column that mixes points and commas, naming the first inconsistent value."""
     for pattern in (r"\..*,|,.*\.", *({".": ",", ",": r"\."}[mark] for mark in sure if len(sure) == 1)):
         if pc.any(pc.match_substring_regex(text, pattern)).as_py():
             row, value = _first(text, pattern)
-            raise NotANumberError(key, row, f"{_no_number(value)}; write no mark between thousands")
+            raise NotANumberError(key, row, f"{_no_number(value)}; remove the thousands separators")
     with_comma = text.filter(pc.match_substring(text, ","))
     pattern = "," if pc.all(pc.match_substring_regex(with_comma, _THOUSANDS)).as_py() else r"\."
     row, value = _first(text, pattern)
@@ -104,6 +104,6 @@ def _no_number(value: str) -> str:
 
 
 def _first(text: pa.ChunkedArray, pattern: str, *, matches: bool = True) -> tuple[int, str]:
-    """Return the row and the text of the first value that matches a pattern; with ``matches=False``, that doesn't."""
+    """Return the row and value of the first match of a pattern, or of the first mismatch if ``matches`` is false."""
     row = pc.index(pc.match_substring_regex(text, pattern), matches).as_py()
     return row, text[row].as_py()

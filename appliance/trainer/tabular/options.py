@@ -1,4 +1,4 @@
-"""What a study says about a table's columns: the table ``task.options`` of its file."""
+"""Schema and validation of the tabular task's ``task.options``."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ from appliance.trainer.tabular.value_matching import plain
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
 LARGEST = 1e15
-"""The largest amount, positive or negative. A larger number stands for something else, such as a missing value."""
+"""Bound on the absolute value of a regression target. Larger values are usually placeholders for missing data."""
 Shared = Annotated[int, Meta(ge=2, le=4096)]
 
 
@@ -24,15 +24,15 @@ class Options(Section, frozen=True):
     """The table ``task.options`` of a study.
 
     Attributes:
-        label: the column that the model predicts from the others.
-        classes: the label's values; empty: the label is an amount.
-        numbers: columns of numbers. They are scaled by the mean and the spread over all sites.
-        categories: all other columns, each with a list of values that get an input of their own, or with a number of
-            inputs that all values share. So no site needs to know all values.
+        label: the target column.
+        classes: the label's values; empty for regression.
+        numbers: numeric columns. They are standardized with the mean and standard deviation over all sites.
+        categories: categorical columns, each with either a list of values to one-hot encode or a number of hash
+            buckets. No site needs to know all values.
         hidden: sizes of the hidden layers.
-        held_out: the share of a site's rows that are held out, if the site has no separate file for them.
-        class_weights: how much a row of each class counts in training: more for a rare class.
-        range: the least and the largest amount. An amount outside counts as the nearer of the two.
+        held_out: the fraction of a site's rows used for validation, unless the site has a separate validation file.
+        class_weights: each class's weight in the training loss, typically higher for rare classes.
+        range: the minimum and maximum of the regression target. Values outside are clipped.
     """
 
     label: str
@@ -46,23 +46,23 @@ class Options(Section, frozen=True):
 
 
 def parse(options: Mapping[str, object]) -> Options:
-    """Return the typed options. Raises OperatorError."""
+    """Validate the options and return them as ``Options``. Raises OperatorError."""
     if not options:
-        raise OperatorError("task.options: is missing; it says which columns of a table to learn from")
+        raise OperatorError("task.options: is missing; it must name the table's label and feature columns")
     content = _with_texts(options)
     try:
         found = msgspec.convert(content, Options)
     except msgspec.ValidationError as error:
         raise OperatorError(f"task.options.{describe(error, content, Options)}") from None
     if not found.numbers and not found.categories:
-        raise OperatorError("task.options: numbers and categories are missing: from which columns is to be learned?")
+        raise OperatorError("task.options: numbers and categories are missing; name at least one feature column")
     for key, names in (
         ("classes", found.classes),
         ("label, numbers and categories", [found.label, *found.numbers, *found.categories]),
         *((f"categories.{name}", values) for name, values in found.categories.items() if isinstance(values, list)),
     ):
         if twice := _twice(names):
-            raise OperatorError(f"task.options.{shown(key)}: {shown(twice)} is there twice")
+            raise OperatorError(f"task.options.{shown(key)}: {shown(twice)} is listed twice")
     if problem := _problem_with_amounts(found):
         raise OperatorError(f"task.options.{problem}")
     if found.class_weights is not None and len(found.class_weights) != len(found.classes):
@@ -76,20 +76,20 @@ def _problem_with_amounts(options: Options) -> str:
     if options.range is UNSET:
         return ""
     if options.classes:
-        return "range: has no effect on classes; remove it, or remove classes if the label is an amount"
+        return "range: has no effect on classes; remove it, or remove classes for regression"
     if -LARGEST <= options.range[0] < options.range[1] <= LARGEST:
         return ""
-    return "range: must be the least and the largest amount, such as [0, 100000]"
+    return "range: must be the minimum and maximum of the target, such as [0, 100000]"
 
 
 def _twice(names: list[str]) -> str | None:
-    """Return the first name that occurs twice, as ``plain`` compares names."""
+    """Return the first name that occurs more than once after normalization."""
     count = Counter(map(plain, names))
     return next((name for name in names if count[plain(name)] > 1), None) if len(count) < len(names) else None
 
 
 def _with_texts(options: Mapping[str, object]) -> dict[str, object]:
-    """Return the options with classes and categories as texts: people write ``classes = [0, 1]``."""
+    """Convert class and category values to strings, so that ``classes = [0, 1]`` is accepted."""
     found = dict(options)
     if "classes" in found:
         found["classes"] = _texts(found["classes"])

@@ -14,7 +14,7 @@ from appliance.trainer.tabular.csv_reader import TextEncoding
 
 
 class ParquetFile:
-    """A Parquet file, with the methods of ``Separated``."""
+    """A Parquet file, with the same interface as ``CsvFile``."""
 
     usual = ""
     encoding = TextEncoding("utf-8", has_quotes=False)
@@ -24,11 +24,11 @@ class ParquetFile:
         self._file = pyarrow.parquet.ParquetFile(path)
         self._schema = self._file.schema_arrow
         self.names: list[str] = self._schema.names
-        # By place, not by name: two columns may have the same name, and a.b may also be a part of a.
+        # By index, not by name: names may be duplicated, and a.b may also be a nested field of a.
         self._stored = [0, *accumulate(map(_parts, self._schema.types))]
 
     def read(self, numbers: Collection[int], texts: Collection[int]) -> dict[int, pa.ChunkedArray]:
-        """As ``Separated.read``. Raises OperatorError if a column holds something else."""
+        """See ``CsvFile.read``. Raises OperatorError if a column has an incompatible type."""
         found = {}
         for place in (*numbers, *texts):
             kind = self._schema.types[place]
@@ -44,7 +44,7 @@ class ParquetFile:
         return found
 
     def read_all(self) -> dict[int, pa.ChunkedArray]:
-        """Return the columns that can be read as text: all except lists, and bytes that are not UTF-8."""
+        """Return all columns that can be read as strings, which excludes nested types and non-UTF-8 bytes."""
         found = dict[int, pa.ChunkedArray]()
         for place in range(len(self.names)):
             with contextlib.suppress(OperatorError):
@@ -52,16 +52,16 @@ class ParquetFile:
         return found
 
     def line_of(self, row: int) -> int:
-        """Return the row's number, from 1: the file has no lines."""
+        """Return the one-based row number, since Parquet has no lines."""
         return row + 1
 
-    def named_in(self, name: str) -> int | None:  # noqa: ARG002 - nothing stands above the columns
-        """As ``Separated.named_in``."""
+    def named_in(self, name: str) -> int | None:  # noqa: ARG002 - same interface as CsvFile
+        """Return None: a Parquet file can't have a misplaced header."""
         return None
 
 
 def _parts(kind: pa.DataType) -> int:
-    """Return how many of the file's physical columns a column consists of."""
+    """Return the number of physical (leaf) columns that store a column of this type."""
     if not pa.types.is_nested(kind):
         return 1
     return sum(_parts(kind.field(place).type) for place in range(kind.num_fields))
@@ -82,5 +82,5 @@ def _as_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
     if pa.types.is_dictionary(kind):
         column = column.cast(kind.value_type)
     found = column.cast(pa.string())
-    found.validate(full=True)  # bytes are taken as they are
+    found.validate(full=True)  # check that the bytes are valid UTF-8
     return found

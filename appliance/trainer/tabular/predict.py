@@ -1,4 +1,4 @@
-"""Applies a model to a new table, and writes the answer beside each row."""
+"""Batch prediction: applies a model to a table and writes each row with its prediction."""
 
 import functools
 from collections.abc import Mapping
@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from appliance.aggregation.serialization import network_in, parse_model
 from appliance.common.settings import Data
+from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
-from appliance.trainer.personalization.ensemble import network_of as network_of_own
 from appliance.trainer.tabular.column_mapping import ColumnMapping
 from appliance.trainer.tabular.feature_encoder import rows_of
 from appliance.trainer.tabular.options import Options, parse
@@ -24,7 +24,7 @@ from appliance.trainer.tabular.task import network_of
 
 _AT_ONCE = 10_000
 _DIGITS = 7
-"""Decimal digits that are written of a float32."""
+"""Significant decimal digits reported for a float32."""
 
 
 def predict(
@@ -36,18 +36,21 @@ def predict(
     *,
     own: PersonalizedModel | None = None,
 ) -> tuple[int, dict[str, float]]:
-    """Write the rows of ``source``, each with the model's answer.
+    """Write the rows of ``source`` to ``target``, with the model's predictions as additional columns.
 
-    The answer is the likeliest class and the probability of each class, or the expected amount and its range.
+    For classification these are the predicted class and the class probabilities; for regression, the predicted mean
+    and the bounds of the prediction interval.
 
     Args:
-        data: has this site's names for the study's columns and values.
-        own: this site's own model, which then has its part in the answers.
+        data: provides this site's mapping of column names and values.
+        personalized: this site's local model, which is ensembled with ``model``.
 
-    Returns the number of rows, and some figures by name: for each class, how many rows most likely have it; or the
-    total and the mean of the amounts.
+    Returns:
+        The number of rows, and a summary: the number of rows per predicted class, or the sum and the mean of the
+        predicted values.
 
-    Raises OperatorError if the file lacks a column that the study learns from, or can't be read or written.
+    Raises:
+        OperatorError: a feature column is missing, or a file can't be read or written.
     """
     settings = parse(options)
     table = Table(
@@ -57,7 +60,7 @@ def predict(
     network = _loaded(settings, model)
     if own is not None:
         network = EnsembleModule(
-            network, network_of_own(own.kind, own.model, functools.partial(_loaded, settings)), own.part
+            network, ensemble.network_of(own.kind, own.model, functools.partial(_loaded, settings)), own.part
         )
     with torch.inference_mode():
         outputs = torch.cat([network(some) for some in torch.split(rows, _AT_ONCE)])

@@ -1,7 +1,7 @@
-"""The network, the loss and the metrics for labels that are amounts, not classes.
+"""The network, loss and metrics for regression.
 
-The network predicts the mean. A median or a mean of logarithms would make the total far too small if a few amounts are
-large.
+The network predicts the mean. With a heavy-tailed target, predicting the median or the mean logarithm would badly
+underestimate totals.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,14 +14,14 @@ from appliance.common.model_metadata import MetricName
 from appliance.trainer.tabular.feature_encoder import Encoder
 
 LOW, HIGH = 0.1, 0.9
-"""The shares of rows whose amount is below the lower and the upper end of the range."""
+"""The quantiles that bound the prediction interval."""
 
 
 class RegressionNetwork(nn.Module):
-    """Returns five numbers for each row, [rows, 5].
+    """A regression network with outputs of shape [samples, 5].
 
-    The first three are the expected amount and the ends of its range, as distances from the label's mean in units of
-    its spread. The last two are this mean and spread over all sites. So labels of any size are learned equally well.
+    The first three outputs are the predicted mean and the two quantiles, standardized. The last two are the target's
+    mean and standard deviation over all sites. Standardizing makes training independent of the target's scale.
     """
 
     def __init__(self, encoder: Encoder, layers: nn.Module) -> None:
@@ -30,29 +30,29 @@ class RegressionNetwork(nn.Module):
         self.layers = layers
 
     def forward(self, rows: Tensor) -> Tensor:
-        """Return the five numbers for rows in the format of ``Encoder``."""
+        """Return the five outputs for rows in the input format of ``Encoder``."""
         found = self.layers(self.encoder(rows))
         return torch.cat([found, self.encoder.label.expand(found.shape[0], 2)], dim=1)
 
 
 def answers(outputs: Tensor) -> Tensor:
-    """Return for each row the expected amount and the ends of its range, in the label's own unit: [rows, 3].
+    """Return the predicted mean and the bounds of the prediction interval, in the target's unit: [samples, 3].
 
-    The ends are learned independently of the mean, so they may cross it. The range is widened to contain all three.
+    The quantiles are learned independently of the mean and may cross it, so the interval is widened to cover all three.
     """
     found, mean, spread = outputs[:, :3], outputs[:, 3:4], outputs[:, 4:]
     return mean + spread * torch.stack([found[:, 0], found.amin(1), found.amax(1)], dim=1)
 
 
 def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the squared error, and both ends' quantile losses (Koenker and Bassett 1978), as the mean of a batch."""
+    """Return the batch mean of the squared error plus both quantile (pinball) losses (Koenker and Bassett 1978)."""
     far = _label(outputs, targets)[:, None] - outputs[:, :3]
     ends = [torch.maximum(share * far[:, at], (share - 1) * far[:, at]) for at, share in ((1, LOW), (2, HIGH))]
     return (far[:, 0].square() + ends[0] + ends[1]).mean()
 
 
 def _label(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the true amounts as distances from the mean, in units of the spread."""
+    """Return the targets, standardized with the pooled mean and standard deviation."""
     return (targets - outputs[:, 3]) / outputs[:, 4]
 
 
@@ -79,4 +79,4 @@ METRICS: Mapping[MetricName, Callable[[Tensor, Tensor], Tensor]] = dict(
         strict=True,
     )
 )
-"""As ``Task.metrics``."""
+"""The ``Task.metrics`` of the regression task."""

@@ -1,4 +1,4 @@
-"""How well a site's table fits a study. Only for the site's own operator, because the texts quote values from rows."""
+"""Checks a site's table against a study's schema. The reports quote data, so only the site's operator may see them."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,21 +19,21 @@ from appliance.trainer.tabular.value_matching import is_unknown, plain
 
 _EXAMPLES = 3
 _LONGEST = 30
-"""How many characters of a value are shown."""
+"""Values in reports are truncated to this many characters."""
 _MOST_LINES = 20
 _FEW = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """How well one column fits.
+    """The result of checking one column against the study's schema.
 
     Attributes:
-        rows: how many rows of the table have a label.
-        matching: how many of them have a value that the study can use.
-        others: values that the study doesn't know, the most frequent ones first, and how many rows have each.
-        listed: the values that the study knows; empty if it takes any.
-        is_here: whether this site has such a column.
+        rows: the number of labelled rows.
+        matching: the number of those with a value that the study can use.
+        unexpected: values that the study does not list, with their counts, most frequent first.
+        listed: the values that the study lists; empty if it accepts any.
+        is_present: whether this site has the column.
     """
 
     column: str
@@ -45,12 +45,12 @@ class Match:
 
     @property
     def is_poor(self) -> bool:
-        """Whether the site learns next to nothing from this column, though it has it."""
+        """Whether the column is present, but its usable values do not outnumber the unexpected ones."""
         return self.is_here and self.matching <= sum(count for _, count in self.others)
 
     def __str__(self) -> str:
         if not self.is_here:
-            return f"{shown(self.column)}: node.toml says that this site has none"
+            return f"{shown(self.column)}: declared absent in node.toml"
         text = f"{shown(self.column)}: {self.matching} of {self.rows} rows match"
         unknown = sum(count for _, count in self.others)
         if unknown:
@@ -58,26 +58,26 @@ class Match:
                 f", {unknown} have other values: {_some(f'{_short(value)} ({count})' for value, count in self.others)}"
             )
         if missing := self.rows - self.matching - unknown:
-            text += f", {missing} have none"
+            text += f", {missing} missing"
         return text
 
     @property
     def advice(self) -> str:
-        """What to do about a poor match."""
+        """The suggested fix for a poor match."""
         if not self.others:
             return "Is this the right file?"
-        return f"The study knows {_some(map(_short, self.listed))}. {cure(self.column, self.others[0][0], self.listed)}"
+        return f"The study lists {_some(map(_short, self.listed))}. {cure(self.column, self.others[0][0], self.listed)}"
 
 
 def cure(column: str, value: str, listed: Sequence[str]) -> str:
-    """Return how to write in node.toml what a value means that the study doesn't know."""
+    """Return a hint on mapping an unexpected value in node.toml."""
     near = get_close_matches(value, listed, n=1)
     example = f'values."{shown(column)}" = {{ "{_short(value)}" = "{_short(near[0]) if near else "..."}" }}'
-    return f"If this site means the same by its own codes, say so in node.toml, under this data: {example}"
+    return f"If this site uses different codes, map them in node.toml, under this data: {example}"
 
 
 def matches(table: Table, options: Options) -> Iterator[Match]:
-    """Yield a ``Match`` for each column that the study learns from. Rows without a label don't count."""
+    """Yield a ``ColumnMatch`` for each feature column, ignoring unlabelled rows."""
     chosen = _labelled(table, options)
     rows = int(np.count_nonzero(chosen))
     for name in options.numbers:
@@ -96,7 +96,7 @@ def matches(table: Table, options: Options) -> Iterator[Match]:
 
 
 def _labelled(table: Table, options: Options) -> NDArray[np.bool_]:
-    """Return for each row whether it has a label."""
+    """Return a mask of the rows that have a label."""
     if not options.classes:
         return ~np.isnan(table.numbers(options.label))
     classes, (labels, places) = set(map(plain, options.classes)), table.texts(options.label, options.classes)
@@ -104,7 +104,7 @@ def _labelled(table: Table, options: Options) -> NDArray[np.bool_]:
 
 
 def described(table: Table, options: Options) -> list[str]:
-    """Return the matches as lines for the operator, the worst ones first."""
+    """Return the report's lines, worst matches first."""
     found = [*matches(table, options)]
     poor = _doubt(table, options)
     poor += [f"WARNING: {match}. {match.advice}" for match in found if match.is_poor]
@@ -115,20 +115,20 @@ def described(table: Table, options: Options) -> list[str]:
 
 
 def _doubt(table: Table, options: Options) -> list[str]:
-    """Warn if the labels look like classes: a study without ``classes`` learns amounts."""
+    """Warn if a regression target has so few distinct values that ``classes`` was probably forgotten."""
     if options.classes or len(found := np.unique(table.numbers(options.label)[_labelled(table, options)])) > _FEW:
         return []
     values = ", ".join(f"{value:g}" for value in found)
     return [
-        f"WARNING: {shown(options.label)} has no other amounts than {values}. If they are classes, the study must name "
+        f"WARNING: {shown(options.label)} has only the values {values}. If they are classes, the study must list "
         f"them: classes = [{values}] in task.options"
     ]
 
 
 def match_report(task: TaskSettings, data: Data | None) -> list[str]:
-    """Return as lines for the operator how well this site's table fits a study; none if the study learns from no table.
+    """Check this site's table against a study, and return the report's lines; empty unless the task is tabular.
 
-    It reads the whole table.
+    Reads the whole table.
     """
     if task.name != "tabular" or data is None or data.path is None:
         return []

@@ -1,4 +1,4 @@
-"""A table's columns, from a CSV or Parquet file."""
+"""Column access to CSV and Parquet files."""
 
 import difflib
 from collections.abc import Collection, Mapping, Sequence
@@ -20,9 +20,9 @@ from appliance.trainer.tabular.parquet_reader import ParquetFile
 from appliance.trainer.tabular.value_matching import is_unknown, plain
 
 _NAMED = 20
-"""How many columns an error names."""
+"""The maximum number of columns listed in an error message."""
 _FORMULA = r"^([=@\t\r]|[+-].*[^\d\s.,()/+-])"
-"""Texts that a spreadsheet would take for a formula. It leaves -5 and +49 171 as they are."""
+"""Strings that a spreadsheet would interpret as a formula (CSV injection). Does not match -5 or +49 171."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +30,8 @@ class Summary:
     """Statistics of a column.
 
     Attributes:
-        different: how many different values it has.
-        least, mean, most: of a column of numbers.
+        distinct: the number of distinct values.
+        minimum, mean, maximum: set for a numeric column only.
     """
 
     missing: int
@@ -42,7 +42,7 @@ class Summary:
 
 
 class NumbersError(OperatorError):
-    """A column of numbers has a value that is not a number.
+    """A numeric column contains a value that is not a number.
 
     Attributes:
         name: the study's name for the column.
@@ -54,13 +54,13 @@ class NumbersError(OperatorError):
 
 
 class Table:
-    """The columns of a file, read when the table is made. Raises OperatorError if that fails.
+    """The columns of a file, which the constructor reads. Raises OperatorError if that fails.
 
     Attributes:
-        names: the columns' names in the file.
-        unread: the names of columns that hold neither text nor numbers, such as lists; only known if all columns are
-            read.
-        rows: the number of rows. If all columns are read, rows without any value don't count.
+        names: the column names in the file.
+        unreadable: the names of columns that are neither text nor numeric, such as lists; filled only if all columns
+            are read.
+        num_rows: the number of rows. If all columns are read, entirely empty rows are dropped.
     """
 
     def __init__(
@@ -72,9 +72,9 @@ class Table:
     ) -> None:
         """
         Args:
-            numbers: columns that must hold numbers.
-            texts: columns that may hold anything; None: read all columns as texts, those in ``numbers`` too.
-            naming: the file's names for the study's columns and values; None: the same names.
+            numeric_columns: columns that must be numeric.
+            text_columns: columns to read as strings; None reads all columns as strings, including the numeric ones.
+            mapping: this site's names for the study's columns and values; None if they are the same.
         """
         self._path = path
         self._naming, self._may_be_named = naming or ColumnMapping(), naming is not None
@@ -87,9 +87,9 @@ class Table:
             self._plain = _by_name([plain(name) for name in self._file.names])
             self._content = self._read(numbers, texts)
         except OSError as error:
-            problem = error.strerror or str(error).splitlines()[0]  # of a damaged Parquet file, several lines
+            problem = error.strerror or str(error).splitlines()[0]  # a corrupt Parquet file gives several lines
             raise OperatorError(f"{path} can't be read ({problem})") from None
-        except (pa.ArrowException, UnicodeError) as error:  # UnicodeError: of a damaged Parquet file
+        except (pa.ArrowException, UnicodeError) as error:  # a corrupt Parquet file can raise UnicodeError
             raise OperatorError(f"{path}: {shown(str(error).splitlines()[0])}") from None
         readable = self._content if texts is None else range(len(self._all))
         self.names = [name for place, name in enumerate(self._all) if place in readable]
@@ -112,7 +112,7 @@ class Table:
         return self._file.read(written, coded | others)
 
     def _leave_out_empty_rows(self) -> None:
-        """Spreadsheets write rows without any value below a table."""
+        """Drop entirely empty rows, which spreadsheets often write below a table."""
         is_empty: pa.ChunkedArray | None = None
         for column in self._content.values():
             is_blank = pc.is_null(known(column))
@@ -124,7 +124,7 @@ class Table:
         self._content = {place: column.filter(is_there) for place, column in self._content.items()}
 
     def _parsed(self, names: Collection[str]) -> dict[str, NDArray[np.float32]]:
-        """Return the columns of numbers; NaN where a value is missing."""
+        """Parse the numeric columns, with NaN for missing values."""
         places = {name: self._place(name) for name in names}
         texts = {
             place: self._meant(name, place)
@@ -140,7 +140,7 @@ class Table:
         return {name: nothing if place is None else found[place].to_numpy() for name, place in places.items()}
 
     def _meant(self, name: str, place: int) -> pa.ChunkedArray:
-        """Return a column of texts, with this site's codes replaced by the study's values."""
+        """Return a string column with this site's codes replaced by the study's values."""
         column, meant = self._content[place], self._naming.values(name)
         if not meant:
             return column
@@ -149,7 +149,7 @@ class Table:
         return pa.chunked_array([pa.array(values, pa.string()).take(encoded.indices)])
 
     def _place(self, name: str) -> int | None:
-        """Return the place of a study's column, ignoring case; None if node.toml says that this site has none."""
+        """Return the index of a study column, ignoring case; None if node.toml declares the column absent."""
         own = self._naming.own(name)
         if own is None:
             return None
@@ -157,13 +157,13 @@ class Table:
         if len(found) == 1:
             return found[0]
         if found:
-            raise OperatorError(f"{self._path} has {len(found)} columns {shown(own)}")
+            raise OperatorError(f"{self._path} has {len(found)} columns named {shown(own)}")
         raise OperatorError(self._without(name, own))
 
     def _without(self, name: str, own: str) -> str:
-        """Return the error for a missing column, with what to do."""
+        """Return the error message for a missing column, with a remedy."""
         if line := self._file.named_in(own):
-            return f"{self._path}: line {line} has the names of the columns; remove what is above it"
+            return f"{self._path}: the header is on line {line}; remove the lines above it"
         near = difflib.get_close_matches(plain(own), map(plain, self._all), n=3, cutoff=0.7)
         first = sorted(self._all, key=lambda each: plain(each) not in near)[:_NAMED]
         listed = shown(", ".join(first))[:300]
@@ -172,28 +172,28 @@ class Table:
             return text
         example = f'columns = {{ "{shown(name)}" = "{shown(first[0]) if near else "..."}" }}'
         return (
-            f"{text}. If one of them is meant, say so in node.toml, under this data: {example}; false in place of a "
-            "name says that this site has no such column"
+            f"{text}. To use one of them, map it in node.toml, under this data: {example}; false instead of a "
+            "name declares the column absent"
         )
 
     def where(self, row: int) -> str:
-        """Return the file and the line of a row, for errors."""
+        """Return the file and line of a row, for error messages."""
         row = row if self._rows is None else int(self._rows[row])
         return f"{self._path}: line {self._file.line_of(row)}"
 
     def has(self, name: str) -> bool:
-        """Tell whether this site has a study's column."""
+        """Return whether this site has a study column."""
         return self._place(name) is not None
 
     def numbers(self, name: str) -> NDArray[np.float32]:
-        """Return a column of numbers; NaN where a value is missing."""
+        """Return a numeric column, with NaN for missing values."""
         return self._numbers[name]
 
     def texts(self, name: str, listed: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
-        """Return a column's different values in ``plain``'s form, and for each row the place of its value among them.
+        """Return a dictionary-encoded column: its normalized values, and each row's index into them.
 
-        Raises OperatorError if a value's encoding is ambiguous, as in an old file from Windows, unless the study lists
-        the value.
+        Raises OperatorError if a value's encoding is ambiguous, as in a legacy Windows file, unless the value is in
+        ``listed``.
         """
         place = self._place(name)
         if place is None:
@@ -209,7 +209,7 @@ class Table:
         return values, places
 
     def summary(self, name: str) -> Summary:
-        """Return statistics of a column that was read as text. ``name``: as in ``names``."""
+        """Return statistics of a column that was read as strings. ``name`` is one of ``names``."""
         place = self._by_told[name]
         values, counts = pc.value_counts(self._meant(self._naming.study(name), place).fill_null("")).flatten()
         is_known = np.array([not is_unknown(plain(value)) for value in values.to_pylist()])
@@ -226,7 +226,7 @@ class Table:
         return Summary(missing, different, float(numbers.min()), mean, float(numbers.max()))
 
     def write(self, path: Path, more: Mapping[str, pa.Array]) -> None:
-        """Write the columns that were read, and those in ``more``, as CSV. No text becomes a formula in a spreadsheet.
+        """Write the loaded columns and ``extra_columns`` as CSV, escaping anything that looks like a formula.
 
         Raises OperatorError.
         """
@@ -241,7 +241,7 @@ class Table:
 
 
 def _no_formulas(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
-    """Return a column with an apostrophe before each text that a spreadsheet would take for a formula."""
+    """Prefix an apostrophe to each string that a spreadsheet would interpret as a formula."""
     return pc.replace_substring_regex(column, _FORMULA, r"'\1") if column.type == pa.string() else column
 
 
@@ -251,12 +251,12 @@ def _open(path: Path) -> CsvFile | ParquetFile:
     if start == b"PAR1":
         return ParquetFile(path)
     if start.startswith((b"PK", b"\x1f\x8b", b"\xd0\xcf")):
-        raise OperatorError(f"{path} is a spreadsheet or packed; save it as CSV UTF-8")
+        raise OperatorError(f"{path} is a spreadsheet or a compressed file; save it as CSV UTF-8")
     return CsvFile(path)
 
 
 def _told_apart(names: Sequence[str]) -> list[str]:
-    """Return unique names: an empty or repeated name gets a number."""
+    """Make names unique by appending the column number to empty or repeated ones."""
     found = dict[str, None]()
     for place, name in enumerate(names, start=1):
         told = name
@@ -267,7 +267,7 @@ def _told_apart(names: Sequence[str]) -> list[str]:
 
 
 def _by_name(names: Sequence[str]) -> dict[str, list[int]]:
-    """Return the places of each name."""
+    """Return the indices at which each name occurs."""
     found = dict[str, list[int]]()
     for place, name in enumerate(names):
         found.setdefault(name, []).append(place)

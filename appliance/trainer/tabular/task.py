@@ -1,4 +1,4 @@
-"""The task ``tabular``: predicts a class or an amount for each row of a table."""
+"""The built-in task ``tabular``: classification or regression on the rows of a table."""
 
 import hashlib
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ from appliance.trainer.tabular.value_matching import is_unknown, plain
 from appliance.trainer.task import Samples, Task
 
 Labels = NDArray[Any]
-"""Classes, uint8, or amounts, float32."""
+"""Class indices (uint8) or regression targets (float32)."""
 _TENTHS = np.arange(1, 10) / 10
 
 
@@ -37,7 +37,7 @@ class TabularTask(Task):
     """A multilayer perceptron on a table's rows.
 
     Attributes:
-        numbers: how many columns of a row in memory are numbers; the others are categories' codes.
+        num_numeric: the number of numeric features, which precede the category codes in each row.
     """
 
     name = "tabular"
@@ -51,26 +51,26 @@ class TabularTask(Task):
         self._options = options
         self._training = training
         self._weights = None if options.class_weights is None else torch.tensor(options.class_weights)
-        # With other options, a model's numbers have another meaning.
+        # Weights trained with different options are incompatible, so the options are part of the version.
         self.version = f"2-{hashlib.sha256(msgspec.json.encode(options, order='sorted')).hexdigest()[:8]}"
 
     @property
     def table(self) -> NDArray[np.float32] | None:
-        """As ``Task.table``."""
+        """The numeric features and their logarithms; see ``Task.table``."""
         return Encoder(self._options).numbers(self._training.features).numpy() if self._options.numbers else None
 
     def network(self) -> nn.Module:
-        """As ``Task.network``: linear layers with ReLU between."""
+        """Return the encoder followed by linear layers with ReLU activations."""
         return network_of(self._options)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """As ``Task.loss``, with the study's class weights."""
+        """Return the cross entropy, with the study's class weights."""
         weights = None if self._weights is None else self._weights.to(outputs.device)
         return functional.cross_entropy(outputs, targets, weights)
 
 
 class RegressionTask(TabularTask):
-    """The same for a label that is an amount."""
+    """The tabular task with a continuous target."""
 
     metrics = regression.METRICS
 
@@ -80,21 +80,21 @@ class RegressionTask(TabularTask):
 
     @property
     def table(self) -> NDArray[np.float32]:
-        """As ``Task.table``: the label is one more column."""
+        """The numeric features and their logarithms, with the target as the last column; see ``Task.table``."""
         numbers = Encoder(self._options).numbers(self._training.features)
         return torch.column_stack([numbers, self._training.targets]).numpy()
 
     def answers(self, outputs: Tensor) -> Tensor:
-        """As ``Task.answers``: for each row the expected amount, and the ends between which 80 % of all rows lie."""
+        """Return each sample's predicted mean and the bounds of its 80% prediction interval."""
         return regression.answers(outputs)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """As ``Task.loss``."""
+        """Return the squared error plus the quantile losses."""
         return regression.loss(outputs, targets)
 
 
 def network_of(options: Options) -> nn.Module:
-    """Return a fresh network for such tables."""
+    """Return a newly initialized network for these options."""
     encoder = Encoder(options)
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise([encoder.width, *options.hidden, len(options.classes) or 3]):
@@ -104,8 +104,8 @@ def network_of(options: Options) -> nn.Module:
     return regression.RegressionNetwork(encoder, nn.Sequential(*layers[:-1]))
 
 
-def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - the file is read each time
-    """Make the task from the file at ``data.path``: its rows, or this site's shard of them. Raises OperatorError."""
+def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - tables are not cached
+    """Create the task from the file at ``data.path``, or from this site's shard of it. Raises OperatorError."""
     settings = parse(options)
     if data.path is None:
         raise OperatorError("data: path is missing; the task tabular needs a CSV or Parquet file")
@@ -121,8 +121,10 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
         training, judged = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
     judged = judged[data.shard :: data.shards]
     if not len(judged) or data.shards > len(training):
-        raise OperatorError(f"{data.path} has {len(labels)} rows, too few to hold some out and share the rest")
-    # With ``alpha``, simulated sites differ in their classes or in the size of their amounts.
+        raise OperatorError(
+            f"{data.path} has {len(labels)} rows, too few for each shard's training and validation sets"
+        )
+    # With ``alpha``, simulated sites are non-IID by class, or for regression by decile of the target.
     kinds = labels if settings.classes else np.searchsorted(np.quantile(labels, _TENTHS), labels).astype(np.uint8)
     mine = training[partition(kinds[training], data.shards, data.alpha, data.seed)[data.shard]]
     task = (TabularTask if settings.classes else RegressionTask)(
@@ -133,10 +135,7 @@ def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # 
 
 
 def _read(path: Path, options: Options, naming: ColumnMapping) -> tuple[NDArray[np.float32], Labels, list[str]]:
-    """Return a file's rows in memory's format, their labels, and how well the file fits the study.
-
-    Rows without a label are left out.
-    """
+    """Return a file's feature matrix, its labels, and the schema report. Unlabelled rows are dropped."""
     table = table_of(path, options, naming)
     labels, labelled = (_classes if options.classes else _amounts)(table, options)
     if not labelled.any():
@@ -146,7 +145,7 @@ def _read(path: Path, options: Options, naming: ColumnMapping) -> tuple[NDArray[
 
 
 def _amounts(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
-    """Return each row's amount, and whether it has one."""
+    """Return the regression targets, and a mask of the rows that have one."""
     found = table.numbers(options.label)
     if options.range is not UNSET:
         found = found.clip(*options.range)
@@ -154,21 +153,21 @@ def _amounts(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArr
     if too_large.any():
         row = int(np.argmax(too_large))
         raise OperatorError(
-            f"{table.where(row)}: {shown(options.label)} is {found[row]:g}, and amounts go to {LARGEST:g}; leave it "
-            "empty if nobody knows the amount"
+            f"{table.where(row)}: {shown(options.label)} is {found[row]:g}, but targets are limited to {LARGEST:g}; "
+            "leave it empty if the value is unknown"
         )
     return found, ~np.isnan(found)
 
 
 def _classes(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
-    """Return each row's class as a number, and whether the row has one."""
+    """Return the class indices, and a mask of the rows that have a label."""
     values, places = table.texts(options.label, options.classes)
     classes = {plain(name): number for number, name in enumerate(options.classes)}
     for place, value in enumerate(values):
         if value not in classes and not is_unknown(value):
             where, known = table.where(int(np.argmax(places == place))), shown(", ".join(options.classes))[:300]
             raise OperatorError(
-                f"{where}: {shown(options.label)} is {value[:40]!r}, and the study knows only {known}. "
+                f"{where}: {shown(options.label)} is {value[:40]!r}, but the study lists only {known}. "
                 f"{cure(options.label, value, options.classes)}"
             )
     numbers = np.array([classes.get(value, -1) for value in values], np.int16)[places]

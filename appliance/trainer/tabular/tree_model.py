@@ -1,4 +1,4 @@
-"""Boosted trees as safetensors bytes, and as a module that needs only PyTorch."""
+"""Serialization of boosted trees as safetensors, and inference that needs only PyTorch."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,24 +14,24 @@ from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import TensorLayout
 
 DEPTH = 6
-"""The largest depth of a tree. Trees are stored as full binary trees: node 1 is the root, and the children of node N
-are 2 N and 2 N + 1. So no link can be wrong."""
+"""The maximum tree depth. Trees are stored as implicit perfect binary trees: node 1 is the root, and node N has the
+children 2N and 2N + 1, so there are no pointers to validate."""
 
 _SIZE = 2**DEPTH
 _ZERO = 1e-35
-"""LightGBM treats numbers up to this distance from 0 as 0."""
+"""LightGBM treats values up to this magnitude as 0."""
 _MOST_CELLS = 2**28
-"""The limit for sets of categories times codes, a byte each. 3,000 trees with 4,096 codes need less."""
+"""Limit on the category lookup table (sets times codes, one byte each). 3,000 trees with 4,096 codes need less."""
 _AT_ONCE = 64
-"""How many trees are evaluated together: more would need more memory, and would be slower."""
+"""The number of trees evaluated together. Larger chunks need more memory and are slower."""
 
 
 def packed(model: Mapping[str, Any], base: NDArray[np.float64], width: int) -> bytes:
-    """Return a model from ``lightgbm.Booster.dump_model`` as safetensors bytes.
+    """Serialize the result of ``lightgbm.Booster.dump_model`` as safetensors bytes.
 
     Args:
-        base: the logits that the trees add to.
-        width: how many numbers a row has.
+        base: the initial logits, to which the trees' outputs are added.
+        width: the number of input features.
     """
     roots = [tree["tree_structure"] for tree in model["tree_info"]]
     columns, thresholds, sets, values = np.zeros((4, len(roots), _SIZE), np.float32)
@@ -40,7 +40,7 @@ def packed(model: Mapping[str, Any], base: NDArray[np.float64], width: int) -> b
         waiting = [(root, 1, _SIZE)]
         while waiting:
             node, place, leaves = waiting.pop()
-            if "leaf_value" in node:  # all leaves below this place get its value
+            if "leaf_value" in node:  # fill the whole subtree with the leaf's value
                 first = place * leaves - _SIZE
                 values[tree, first : first + leaves] = node["leaf_value"]
                 continue
@@ -50,7 +50,7 @@ def packed(model: Mapping[str, Any], base: NDArray[np.float64], width: int) -> b
                 sets[tree, place] = codes.setdefault(node["threshold"], len(codes) + 1)
             else:
                 thresholds[tree, place] = _rounded_down(node["threshold"])
-                # If no number was missing in training, LightGBM treats a missing one as 0.
+                # If training saw no missing value, LightGBM treats one as 0.
                 if node["default_left"] if node["missing_type"] == "NaN" else node["threshold"] >= 0:
                     columns[tree, place] += width
             waiting += [
@@ -71,17 +71,17 @@ def packed(model: Mapping[str, Any], base: NDArray[np.float64], width: int) -> b
 
 
 def _rounded_down(threshold: float) -> np.float32:
-    """Return the largest float32 up to the threshold: the same float32 numbers are below both."""
+    """Return the largest float32 that does not exceed the threshold, which splits float32 values identically."""
     with np.errstate(over="ignore"):
         rounded = np.float32(threshold)
     return rounded if float(rounded) <= threshold else np.nextafter(rounded, np.float32(-np.inf))
 
 
 def trees_in(content: bytes) -> nn.Module:
-    """Return a module that takes rows in memory's format, and returns a logit for each class.
+    """Deserialize trees into a module that maps a feature matrix to one logit per class.
 
     Raises:
-        RemoteError: the bytes are damaged, or contradict themselves.
+        RemoteError: the bytes are corrupt or inconsistent.
     """
     return _Forest(parse(content, layout_of(content)))
 
@@ -95,16 +95,16 @@ class _Forest(nn.Module):
             self._width = int(_whole(arrays["width"]).item())
             trees, classes = len(values), len(base)
         except (KeyError, TypeError, ValueError):
-            raise RemoteError("these are no trees: a part is missing, or has another shape") from None
+            raise RemoteError("invalid tree model: a tensor is missing or has the wrong shape") from None
         shapes = {each.shape for each in (values, thresholds, columns, sets)}
         if shapes != {(trees, _SIZE)} or members.shape[1:] != (2,) or base.shape != (classes,) or classes < 2:
-            raise RemoteError("the trees' parts don't fit together")
+            raise RemoteError("invalid tree model: the tensors' shapes are inconsistent")
         count, codes = members.max(axis=0, initial=0) + np.array([1, 2])
         if columns.max(initial=0) >= 2 * self._width or sets.max(initial=0) >= count or count * codes > _MOST_CELLS:
-            raise RemoteError("the trees ask for a column or a category that there is not")
+            raise RemoteError("invalid tree model: a column or category is out of range")
         if not (np.isfinite(base).all() and np.isfinite(values).all()):
-            raise RemoteError("the trees answer with what is no number")
-        # For each set, the codes that are not in it. Set 0 means no set; the last code, all codes that are in no set.
+            raise RemoteError("invalid tree model: an output value is not finite")
+        # Marks the codes outside each category set. Set 0 means no set; the last code stands for all unlisted codes.
         others = np.ones((count, codes), np.bool_)
         others[0] = False
         others[tuple(members.T)] = False
@@ -118,15 +118,15 @@ class _Forest(nn.Module):
         self._values = nn.Buffer(torch.tensor(values.ravel()))
         # 32-bit integers wherever PyTorch accepts them: twice as fast.
         self._starts = nn.Buffer(torch.arange(trees, dtype=torch.int32) * _SIZE)
-        # With two classes, all trees give the second class's logit.
+        # In binary classification, all trees contribute to the second class's logit.
         of_class = torch.ones(trees, dtype=torch.int64) if classes == 2 else torch.arange(trees) % classes
         self._classes = nn.Buffer(functional.one_hot(of_class, classes).float())
 
     def forward(self, rows: Tensor) -> Tensor:
         if rows.shape[1] != self._width:
-            raise ValueError(f"the trees know rows of {self._width} numbers, and not of {rows.shape[1]}")
+            raise ValueError(f"the trees expect {self._width} features, got {rows.shape[1]}")
         rows = torch.where(rows.abs() <= _ZERO, 0.0, rows)
-        # Each column twice: with missing numbers above all thresholds, which go right, and below, which go left.
+        # Duplicate the columns: missing values go right in the first copy (+inf) and left in the second (-inf).
         rows = torch.cat([rows.nan_to_num(torch.inf), rows.nan_to_num(-torch.inf)], dim=1)
         logits = self._base.expand(rows.shape[0], -1)  # len() would fix the number of rows in an exported program
         parts = zip(torch.split(self._starts, _AT_ONCE), torch.split(self._classes, _AT_ONCE), strict=True)
@@ -145,12 +145,12 @@ class _Forest(nn.Module):
 
 
 def _at(numbers: Tensor, places: Tensor) -> Tensor:
-    """Return ``numbers[places]``, several times as fast."""
+    """Return ``values[indices]``, several times faster than indexing."""
     return numbers.index_select(0, places.flatten()).view_as(places)
 
 
 def _whole(array: Array) -> NDArray[np.int64]:
-    """Return an array as integers. Raises RemoteError unless it has only whole numbers from 0."""
+    """Convert an array to integers. Raises RemoteError unless all values are integers in [0, 2**24)."""
     if not (np.isfinite(array) & (array >= 0) & (array < 2**24) & (array % 1 == 0)).all():
-        raise RemoteError("the trees' parts don't fit together")
+        raise RemoteError("invalid tree model: an index is not a valid integer")
     return array.astype(np.int64)
