@@ -1,1 +1,1 @@
-"""Evidence for auditors of how a study's models came about. It can be checked years later, and offline."""
+"""Signed audit evidence of how a study's models were produced. It can be verified offline, years later."""

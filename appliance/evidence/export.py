@@ -1,4 +1,4 @@
-"""Writes the auditor's file, which shows how one study's models came about, with signatures. ``check.py`` reads it."""
+"""Builds the evidence file for auditors: the signed history of one study's models. ``check.py`` verifies it."""
 
 import base64
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -31,14 +31,14 @@ def evidence_of(
     cluster: str,
     started: tuple[NodeName, float],
 ) -> bytes:
-    """Return the file's content (JSON).
+    """Return the evidence file as JSON.
 
     Args:
-        lineage: all versions of the study.
-        sites: the sites that have approved (True) or refused the study.
-        kept: from the ``EvidenceStore``. Entries about other studies get into the file only as hashes.
-        certificates: all certificates that the node knows (DER).
-        started: by which site the study was started, and when. A deleted study may have had the same settings.
+        lineage: all model versions of the study.
+        sites: the sites that approved (True) or refused (False) the study.
+        stored: the contents of the ``EvidenceStore``. Entries of other studies are redacted to hashes.
+        certificates: all certificates known to the node (DER).
+        started: the site that started the study, and when. Distinguishes it from a deleted study with equal settings.
     """
     models = {_place(model): model for model in lineage}
     start = _find_start(kept, study, started)
@@ -54,7 +54,7 @@ def evidence_of(
         shown = []
         for entry in stretch.entries:
             found, is_shown = said(entry), False
-            # Nodes ignore an entry that is committed a second time, so it is not shown.
+            # Nodes ignore an entry that is committed a second time, so duplicates are redacted.
             if isinstance(found, GlobalModel):
                 is_shown = entry.index > start and models.get(_place(found)) == found and _place(found) not in signed
                 if is_shown:
@@ -83,9 +83,9 @@ def evidence_of(
 
 
 def _never_signed(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
-    """Return the versions that a cluster found when it began: made by 0.1, or not yet committed when nodes were lost.
+    """Return the versions inherited at a cluster's bootstrap: created by 0.1, or uncommitted when nodes were lost.
 
-    Others without signatures will soon be in the store, or are lost, and an auditor must see that.
+    Any other version without signatures will reach the store soon or has lost them, and an auditor must see the gap.
     """
     found: list[GlobalModel] = []
     gap: list[GlobalModel] = []
@@ -106,7 +106,7 @@ def _place(model: GlobalModel) -> tuple[int, bool]:
 
 
 def _find_start(kept: Found, study: Study, started: tuple[NodeName, float]) -> Index:
-    """Return the index of the request that started the study; 0 if this node does not have it."""
+    """Return the log index of the request that started the study, or 0 if this node does not have it."""
     for _, stretch in kept.stretches:
         for entry in stretch.entries:
             if isinstance(found := said(entry), SignedRequest):
@@ -128,7 +128,7 @@ def _history(roll: VoterHistory) -> dict[str, Any]:
 
 
 def _step(before: LogPoint, entries: Iterable[Entry | Hash], proof: QuorumCertificate) -> dict[str, Any]:
-    """Return consecutive entries, some only as hashes, and the signatures under the last one."""
+    """Encode consecutive entries (some redacted to hashes) and the commit certificate of the last one."""
     return {
         "before": {"index": before.index, "chain": before.chain.hex()},
         "entries": [

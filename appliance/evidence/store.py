@@ -1,7 +1,7 @@
-"""Keeps evidence for auditors: committed entries about studies, with the signatures under them.
+"""Append-only store of audit evidence: the committed log entries that concern studies, with their commit certificates.
 
-They are copied here, because the consensus log drops old entries. No node depends on this file: if a crash destroys its
-end, the log delivers that again.
+The entries are copied here because the consensus log is compacted. No node depends on this file to operate: if a crash
+destroys its tail, the log delivers those entries again.
 """
 
 import contextlib
@@ -27,16 +27,18 @@ from appliance.storage import wal
 from appliance.storage.files import read_if_there, set_aside, state_error, write_atomically, write_fully
 
 TRIM_AFTER = MOST
-"""After this many new stretches, the oldest versions are removed."""
+"""Number of appended frames after which the oldest versions are removed."""
 
 _log = logging.getLogger(__name__)
 
 
 class _Kept(Record, frozen=True):
-    """One frame of the file.
+    """One frame of the file. The field names are part of the format.
 
     Attributes:
-        roll: the members who may sign, if they have changed since the frame before.
+        roll: the voter history, if it has changed since the previous frame.
+        stretch: committed entries with their commit certificate.
+        contradiction: a proof of equivocation.
     """
 
     roll: VoterHistory | None = None
@@ -45,11 +47,12 @@ class _Kept(Record, frozen=True):
 
 
 class Found(NamedTuple):
-    """The content of a file, oldest first.
+    """The contents of an evidence store, oldest first.
 
     Attributes:
-        stretches: each with the members who may have signed it.
-        contradictions: pairs of proofs. A node that signed both has lied, or ran on an old copy of its state.
+        segments: certified entries, each with the voter history that identifies its eligible signers.
+        equivocations: pairs of conflicting quorum certificates. A node that signed both is Byzantine, or ran on an old
+            copy of its state.
     """
 
     stretches: list[tuple[VoterHistory, CertifiedEntries]]
@@ -61,7 +64,7 @@ _decoder = msgspec.msgpack.Decoder(_Kept)
 
 
 def said(entry: Entry) -> Said | None:
-    """Return an entry's content; None if it doesn't matter to an auditor of a study."""
+    """Decode an entry's payload. Return None if it is irrelevant to the audit of a study."""
     found = read_entry(entry.data) if entry.kind == "data" else None
     if isinstance(found, SignedRequest):
         return found if isinstance(read_demand(found).change, StartStudy | SetApproval) else None
@@ -69,7 +72,7 @@ def said(entry: Entry) -> Said | None:
 
 
 class EvidenceStore:
-    """An append-only file. Any thread may write or read it. Raises StateError if the file can't be used."""
+    """An append-only, thread-safe file of audit evidence. Raises StateError on I/O errors."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -91,22 +94,22 @@ class EvidenceStore:
         self._trim_at = max(self._frames, TRIM_AFTER) + TRIM_AFTER
 
     def _mend(self, content: bytes, end: int) -> None:
-        """Cut off the unreadable end. If it isn't just an unfinished write, keep a copy of the whole file."""
+        """Truncate the unreadable tail. Unless it is just a torn write, quarantine the whole file first."""
         if wal.is_of_another_version(content, end) or not wal.is_torn(content, end):
             kept = set_aside(self._path).name
-            _log.warning("%s can't be read from byte %d on; the whole file is kept as %s", self._path, end, kept)
+            _log.warning("%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, kept)
         write_atomically(self._path, content[:end])
 
     def add(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        """Queue committed entries for ``write``, which keeps them if they are new and about a study."""
+        """Queue committed entries for ``flush``, which stores them if they are new and concern a study."""
         self._waiting.append((stretch, roll))
 
     def accuse(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
-        """Queue two proofs that contradict each other for ``write``."""
+        """Queue two conflicting quorum certificates for ``flush``."""
         self._waiting.append((first, second))
 
     def write(self) -> None:
-        """Write the queue, in order. Raises StateError; the next call tries again."""
+        """Write the queued items in order. Raises StateError; the next call retries."""
         with self._lock:
             while self._waiting:
                 match self._waiting[0]:
@@ -143,7 +146,7 @@ class EvidenceStore:
             raise state_error("write", self._path, error) from error
 
     def read(self) -> Found:
-        """Return the file's content. Raises StateError."""
+        """Return the contents of the file. Raises StateError."""
         found = Found([], [])
         roll: VoterHistory | None = None
         for kept, _ in _parse(read_if_there(self._path) or b""):
@@ -155,7 +158,7 @@ class EvidenceStore:
         return found
 
     def _trim(self) -> None:
-        """Remove the old versions that are no longer in any lineage either."""
+        """Remove versions that are too old to be retained in their study's lineage."""
         everything = self.read()
         newest: dict[StudyName, Version] = {}
         for _, stretch in everything.stretches:
@@ -177,7 +180,7 @@ def _is_version(found: Said | None) -> TypeGuard[GlobalModel]:
 
 
 def _parse(content: bytes) -> Iterator[tuple[_Kept, int]]:
-    """Yield each frame up to the first unreadable one, and where it ends."""
+    """Yield each frame and its end offset, stopping at the first unreadable frame."""
     payload, end = wal.parse(content, 0)
     while payload is not None:
         try:

@@ -1,1 +1,1 @@
-"""HTTP servers with a limit on connections, and HTTP clients for Unix sockets."""
+"""HTTP servers with a connection limit, and HTTP clients for Unix sockets."""

@@ -1,4 +1,4 @@
-"""Listeners that no client can block: if there are too many connections, the oldest ones are ended."""
+"""HTTP listeners that clients can't exhaust: at the connection limit, the oldest connections are evicted."""
 
 import asyncio
 import contextlib
@@ -16,14 +16,14 @@ from appliance.common.errors import OperatorError
 from appliance.http.unix import address
 
 MOST_CONNECTIONS = 64
-"""For each listener. Browsers and Prometheus connect again by themselves after their connection was ended."""
+"""Per listener. Browsers and Prometheus reconnect automatically after an eviction."""
 IDLE_S = 60.0
 BODY_LIMIT = 4096
 _BACKLOG = 64
 
 
 def _is_not_shutdown_race(record: logging.LogRecord) -> bool:
-    """aiohttp reports an InvalidStateError if a handler ends just when ``shutdown_timeout`` expires."""
+    """Filter out the InvalidStateError that aiohttp logs if a handler finishes just as ``shutdown_timeout`` expires."""
     is_invalid_state = record.exc_info is not None and record.exc_info[0] is asyncio.InvalidStateError
     return not (is_invalid_state and record.msg == "Unhandled exception")
 
@@ -33,7 +33,7 @@ _server_log.addFilter(_is_not_shutdown_race)
 
 
 def tcp_listener(key: str, host: str, port: int) -> socket.socket:
-    """Return a listening socket. Raises OperatorError, which names the configuration's ``key``."""
+    """Return a listening TCP socket. Raises OperatorError, which names the configuration key ``key``."""
     try:
         family, _, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         return socket.create_server(place, family=family, backlog=_BACKLOG)
@@ -41,15 +41,15 @@ def tcp_listener(key: str, host: str, port: int) -> socket.socket:
         number = error.errno or 0  # negative if the name can't be resolved
         reason = os.strerror(number) if number > 0 else error.strerror or str(error)
         raise OperatorError(
-            f"{key}: {host}:{port} can't be opened ({reason}); end what uses it or choose another port"
+            f"{key}: can't listen on {host}:{port} ({reason}); stop what uses it or choose another port"
         ) from None
 
 
 @contextlib.contextmanager
 def unix_listener(place: Path) -> Iterator[socket.socket]:
-    """Yield a listening Unix socket that its user and group may open.
+    """Yield a listening Unix socket that is accessible to its owner and group.
 
-    The caller has locked the node's state, so an existing socket is from a killed node, and is replaced.
+    The caller holds the lock on the node's state, so an existing socket file is stale and is replaced.
     """
     listener = socket.socket(socket.AF_UNIX)
     try:
@@ -79,11 +79,11 @@ async def served(
     largest: int = BODY_LIMIT,
     may_wait: bool = False,
 ) -> AsyncIterator[None]:
-    """Serve the routes on a listener as long as the context lasts; then close the listener.
+    """Serve the routes on a listener for the duration of the context, then close the listener.
 
     Args:
-        largest: the most bytes of a request that are read into memory.
-        may_wait: whether answers may take long. An answer is cancelled when its client disconnects.
+        max_body_bytes: the maximum size of a request body that is read into memory.
+        long_polling: whether handlers may block for long. If so, a handler is cancelled when its client disconnects.
     """
     application = web.Application(client_max_size=largest, middlewares=middlewares)
     application.add_routes(routes)
@@ -91,7 +91,7 @@ async def served(
         application,
         access_log=None,
         logger=_server_log,
-        shutdown_timeout=0.01 if may_wait else 1.0,  # for aiohttp, 0 means for ever
+        shutdown_timeout=0.01 if may_wait else 1.0,  # aiohttp treats 0 as no timeout
         keepalive_timeout=IDLE_S,
         handler_cancellation=may_wait,
     )
@@ -109,7 +109,7 @@ async def served(
     try:
         yield
     finally:
-        # A connection that asyncio has just accepted when its server closes would stay open (CPython issue 109564).
+        # A connection that asyncio accepts just as its server closes would stay open (CPython issue 109564).
         asyncio.get_running_loop().remove_reader(listener)
         await asyncio.sleep(0)
         accepting.close()

@@ -1,4 +1,4 @@
-"""Connects to Unix sockets with long paths: the system allows only 107 bytes, and state folders may lie deeper."""
+"""Unix sockets with long paths: the kernel allows only 107 bytes, and a state directory's path may be longer."""
 
 import contextlib
 import http.client
@@ -10,9 +10,9 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def address(path: Path) -> Iterator[str]:
-    """Yield a path to the socket that is short enough.
+    """Yield a short alias of the socket's path, via ``/proc/self/fd``.
 
-    Raises OSError if the socket's folder is missing or can't be entered.
+    Raises OSError if the socket's directory is missing or inaccessible.
     """
     folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -29,7 +29,7 @@ class UnixConnection(http.client.HTTPConnection):
         self._path = path
 
     def connect(self) -> None:
-        """Connect. Raises OSError."""
+        """Connect to the socket. Raises OSError."""
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
         with address(self._path) as path:

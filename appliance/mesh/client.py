@@ -1,4 +1,4 @@
-"""The way to one peer: a queue, one task that empties it, and one connection that is kept."""
+"""The HTTP client for one peer: a bounded send queue, one sender task and one persistent connection."""
 
 import asyncio
 import contextlib
@@ -21,17 +21,15 @@ from appliance.mesh.dialer import reason_of
 from appliance.mesh.limits import REFUSED_S
 from appliance.mesh.stream_manager import StreamManager
 
-# The messages that wait for one peer: bounded in bytes; when the queue overflows, the oldest is dropped.
-
 
 @dataclass(frozen=True, slots=True)
 class OutboundMessage:
-    """An encoded message, in parts.
+    """An encoded message, as a sequence of buffers.
 
     Attributes:
-        headers: the HTTP headers that go with it.
-        undelivered: is called when it could not be delivered.
-        tls: the settings that reach a peer whose certificate does not count; None: such a peer must not get it.
+        headers: its HTTP headers.
+        on_failure: called if delivery fails.
+        fallback_tls: the TLS context for a peer whose certificate is rejected, or None if such a peer must not get it.
     """
 
     headers: Mapping[str, str]
@@ -41,18 +39,18 @@ class OutboundMessage:
 
     @property
     def size(self) -> int:
-        """Length of the message in bytes."""
+        """The message size in bytes."""
         return sum(map(len, self.parts))
 
 
 class SendQueue:
-    """A first-in, first-out queue of encoded messages.
+    """A FIFO queue of encoded messages, bounded in bytes.
 
-    The newest matter most: an opening supersedes the one before it, and a sender repeats an old message that is still
-    needed. So an overflow drops the oldest, and only a message that alone exceeds the bound is itself refused.
+    New messages matter most: a round announcement supersedes the previous one, and senders retransmit old messages that
+    are still needed. So an overflow drops the oldest. A new message is dropped only if it alone exceeds the bound.
 
     Attributes:
-        dropped: messages that gave way so far.
+        dropped: the number of messages dropped so far.
     """
 
     def __init__(self, bound_bytes: int) -> None:
@@ -65,7 +63,7 @@ class SendQueue:
         self._idle.set()
 
     def put(self, message: OutboundMessage) -> None:
-        """Append a message."""
+        """Append a message, dropping the oldest ones on overflow."""
         if message.size > self._bound:
             self.dropped += 1
             return
@@ -78,7 +76,7 @@ class SendQueue:
         self._idle.clear()
 
     async def get(self) -> OutboundMessage:
-        """Take the oldest message; waits for one. Asking for the next says that the last one is dealt with."""
+        """Wait for the oldest message and remove it. Calling this again marks the previous message as processed."""
         if not self._messages:
             self._filled.clear()
             self._idle.set()
@@ -88,7 +86,7 @@ class SendQueue:
         return message
 
     async def drained(self) -> None:
-        """Wait until every message was taken and dealt with."""
+        """Wait until all messages have been processed."""
         await self._idle.wait()
 
 
@@ -98,21 +96,21 @@ _log = logging.getLogger(__name__)
 _CONNECT_S = 5.0
 _ANSWER_S = 30.0
 SLOWEST_BYTES_PER_S = 256 * 1024
-"""A message may take 30 s plus its size at this rate; a peer that is slower is cut off."""
-# Less than the time for which the other side keeps an idle connection, so that this side closes it.
+"""A message may take 30 s plus its transfer time at this rate. A slower peer is disconnected."""
+# Shorter than the server's keep-alive timeout, so that the client is the side that closes an idle connection.
 _KEEP_IDLE_S = 60.0
 _WRITE_BYTES = 256 * 1024
 
 
 def time_allowed_s(size: int) -> float:
-    """Return how long a message of this size may take from one node to another."""
+    """Return the timeout for transferring a message of ``size`` bytes between two nodes."""
     return _ANSWER_S + size / SLOWEST_BYTES_PER_S
 
 
 class _Body(BytesPayload):
-    """A message's bytes, written in pieces: aiohttp would encrypt megabytes in one go, and the loop would stand still.
+    """A request body written in chunks: aiohttp would encrypt megabytes in one call and block the event loop.
 
-    Each piece is a view, so that a broadcast to N peers holds one copy of the message.
+    Each chunk is a view, so a broadcast to N peers holds only one copy of the message.
     """
 
     def __init__(self, message: OutboundMessage) -> None:
@@ -123,9 +121,9 @@ class _Body(BytesPayload):
     async def write_with_length(
         self,
         writer: AbstractStreamWriter,
-        content_length: int | None,  # noqa: ARG002 - aiohttp's signature; it is the size that this body says of itself
+        content_length: int | None,  # noqa: ARG002 - aiohttp's signature; always this payload's own size
     ) -> None:
-        """Write all of it."""
+        """Write the whole body."""
         for part in self._parts:
             view = memoryview(part)
             for start in range(0, len(view), _WRITE_BYTES):
@@ -133,7 +131,7 @@ class _Body(BytesPayload):
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Dials the peer. If it takes no connection from here, it dials this node, or a third member passes bytes on."""
+    """Dials the peer directly or, if it accepts no connections from here, uses a reverse connection or a relay."""
 
     def __init__(self, peer: NodeName, lanes: StreamManager, **options: Any) -> None:
         super().__init__(**options)
@@ -153,14 +151,14 @@ class _Connector(aiohttp.TCPConnector):
 
 
 class PeerClient:
-    """Sends messages to one peer, in order, each once or (after a broken connection) twice, or not at all.
+    """Sends messages to one peer, in order. A message may be lost, or delivered twice after a broken connection.
 
-    The caller that opens a link closes it. A failure is logged when it begins and when it ends, not for each message.
+    Whoever opens the client must close it. Only changes of reachability are logged, not each failed message.
 
     Attributes:
-        member: where the peer is reached.
-        problem: why the peer can't be reached; empty while it can, or while nobody tried.
-        failed: messages that could not be delivered so far.
+        member: the peer's address.
+        last_error: the reason why the peer is unreachable; empty if it is reachable or has not been tried.
+        failed: the number of failed deliveries so far.
     """
 
     def __init__(
@@ -181,7 +179,7 @@ class PeerClient:
 
     @property
     def dropped(self) -> int:
-        """Messages that gave way to newer ones because the peer was too slow."""
+        """The number of messages dropped from the queue because the peer was too slow."""
         return self._queue.dropped
 
     def put(self, message: OutboundMessage) -> None:
@@ -189,11 +187,11 @@ class PeerClient:
         self._queue.put(message)
 
     def set_tls(self, tls: ssl.SSLContext) -> None:
-        """Send the next message on a new connection, with these settings."""
+        """Use this TLS context, and therefore a new connection, from the next message on."""
         self._tls = tls
 
     def open(self) -> None:
-        """Begin to send; on the event loop."""
+        """Start the sender task. Must be called on the event loop."""
         self._session = aiohttp.ClientSession(
             connector=_Connector(self._peer, self._lanes, limit=1, keepalive_timeout=_KEEP_IDLE_S),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -203,7 +201,7 @@ class PeerClient:
         self._task = asyncio.create_task(self._send_all(self._session), name=f"mesh-link-{self._peer}")
 
     async def close(self) -> None:
-        """Send no more, and close the connection."""
+        """Stop sending and close the connection."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -212,13 +210,13 @@ class PeerClient:
             await self._session.close()
 
     async def drained(self) -> None:
-        """Wait until all that was queued is sent or given up; at once for a peer that can't be reached."""
+        """Wait until all queued messages are sent or have failed. Returns at once if the peer is unreachable."""
         if not self.problem:
             await self._queue.drained()
 
     async def _send_all(self, session: aiohttp.ClientSession) -> None:
         while True:
-            # No variable here holds the message: as large as a model, it would stay in memory until the next one.
+            # Don't bind the message to a variable: it can be as large as a model, and would live until the next one.
             await self._send(session, await self._queue.get())
 
     async def _send(self, session: aiohttp.ClientSession, message: OutboundMessage) -> None:
@@ -231,13 +229,13 @@ class PeerClient:
             message.undelivered()
 
     async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> str:
-        """Send one message; return why it could not be, or an empty string."""
+        """Send one message. Return the reason for a failure, or an empty string on success."""
         try:
             try:
                 return await self._post(session, message, self._tls)
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
-                # An idle connection may have been broken since it was last used: once more, on a fresh one. A failed
-                # connection attempt (a ClientConnectorError) says that there is nobody, and is not repeated.
+                # An idle connection may have broken since its last use, so retry once on a new one. A failed connection
+                # attempt (ClientConnectorError) means that the peer is down, and is not retried.
                 if isinstance(error, aiohttp.ClientConnectorError):
                     raise
                 return await self._post(session, message, self._tls)
@@ -249,7 +247,7 @@ class PeerClient:
         except aiohttp.ClientConnectorError as error:
             return self._explain(error.os_error)
         except TimeoutError:
-            return "it did not answer in time"
+            return "it did not respond in time"
         except (aiohttp.ClientError, OSError) as error:
             return self._explain(error)
 
@@ -267,20 +265,20 @@ class PeerClient:
             timeout=limits,
             allow_redirects=False,
         ) as answer:
-            # A refusal of one message (400, 413) is a reachable peer's answer; the peer logs what was wrong with it.
+            # A peer that rejects one message (400, 413) is still reachable, and logs the reason itself.
             status = answer.status
         if status == 403:
-            return "it does not take this node for a member of the cluster"
+            return "it does not recognize this node as a member of the cluster"
         if status == 507:
             return "it has no space left for a message of this size"
         if status == 429:
             await asyncio.sleep(REFUSED_S)
-            return f"it had too many messages from this node, and takes none for {REFUSED_S:g} s"
+            return f"this node exceeded its rate limit, and is rejected for {REFUSED_S:g} s"
         return ""
 
     def _tell(self, problem: str) -> None:
         about = {"peer": self._peer}
         if problem:
-            _log.debug("mesh: %s (%s) can't be reached: %s", self._peer, self._address, problem, extra=about)
+            _log.debug("mesh: %s (%s) is unreachable: %s", self._peer, self._address, problem, extra=about)
         else:
-            _log.debug("mesh: %s (%s) is reached again", self._peer, self._address, extra=about)
+            _log.debug("mesh: %s (%s) is reachable again", self._peer, self._address, extra=about)

@@ -1,4 +1,7 @@
-"""Opens TLS connections to peers. The handshake says for what (ALPN, RFC 7301); the default is HTTP."""
+"""Opens TLS connections to peers and describes connection errors.
+
+ALPN (RFC 7301) selects the application protocol of a connection; the default is HTTP.
+"""
 
 import asyncio
 import inspect
@@ -20,36 +23,36 @@ DIAL_WITHIN_S = 3.0
 _FORCE_CLOSE_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
 """Before Python 3.11.8 and 3.12.2, asyncio fails to abort TLS inside TLS (cpython gh-113214).
 
-The signature decides, because distributions backport fixes, and the workaround recurses on a fixed asyncio.
+Detected by signature, because distributions backport fixes and the workaround recurses on a fixed asyncio.
 """
 
 
 class Dialler(Protocol):
-    """Opens connections. A test puts a virtual network in its place."""
+    """Opens connections to peers. Tests substitute a virtual network."""
 
     def set_identity(self, identity: NodeIdentity) -> None:
-        """Use this identity from now on."""
+        """Use this identity for new connections."""
 
     async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Open a connection of one kind to a peer, which proves its name. Raises OSError."""
+        """Open an authenticated connection to a peer for the protocol ``alpn``. Raises OSError."""
 
     async def within(
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
     ) -> asyncio.Transport:
-        """Begin TLS on a connection that a third member passes on. ``peer``: whom to call; None if the peer calls.
+        """Start end-to-end TLS inside a relayed connection: as the client of ``peer``, or as the server if it is None.
 
         ``protocol.connection_made`` is not called. Raises OSError.
         """
 
 
 class TlsDialler:
-    """Opens real connections."""
+    """The ``Dialer`` for real networks."""
 
     def __init__(self, identity: NodeIdentity) -> None:
         self.set_identity(identity)
 
     def set_identity(self, identity: NodeIdentity) -> None:
-        """Use this certificate from now on."""
+        """Use this identity for new connections."""
         self._serving = identity.server_context()
         self._calling: dict[str, ssl.SSLContext] = {}
         for kind in (LANE, PASS, POST):
@@ -57,20 +60,20 @@ class TlsDialler:
             context.set_alpn_protocols([kind])
 
     async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Look the name up, and call."""
+        """Resolve the peer's host name and connect."""
         try:
             async with asyncio.timeout(DIAL_WITHIN_S):
                 transport, _ = await asyncio.get_running_loop().create_connection(
                     lambda: protocol, member.host, member.mesh_port, ssl=self._calling[kind], server_hostname=peer
                 )
-        except UnicodeError:  # such as two dots in a row
-            raise socket.gaierror(socket.EAI_NONAME, "not a name") from None
+        except UnicodeError:  # e.g. two consecutive dots
+            raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
         return transport
 
     async def within(
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
     ) -> asyncio.Transport:
-        """Shake hands inside another TLS connection."""
+        """Perform a TLS handshake inside another TLS connection."""
         if _FORCE_CLOSE_IS_BROKEN:
             outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]  # private in asyncio
         tls = self._serving if peer is None else self._calling[kind]
@@ -79,29 +82,26 @@ class TlsDialler:
                 outer, protocol, tls, server_side=peer is None, server_hostname=peer
             )
         if inner is None:
-            raise ConnectionError("it hung up")
+            raise ConnectionError("closed by the peer")
         return inner
 
 
-# Why a connection to a peer failed, in words for its operator.
-
-
 _ALERTS = {
-    "UNKNOWN_CA": "it does not know the authority that issued this node's certificate",
-    "CERTIFICATE_REVOKED": "it refuses this node's certificate, which is revoked",
-    "CERTIFICATE_EXPIRED": "it refuses this node's certificate, which has expired by its clock",
+    "UNKNOWN_CA": "it does not trust the CA that issued this node's certificate",
+    "CERTIFICATE_REVOKED": "it rejects this node's certificate as revoked",
+    "CERTIFICATE_EXPIRED": "it rejects this node's certificate as expired, according to its clock",
 }
-_BROKE = "it may refuse this node's certificate: see p2pfl-node pki show"
+_BROKE = "it may be rejecting this node's certificate: see p2pfl-node pki show"
 
 
 def reason_of(error: BaseException | None, peer: str, host: str) -> str:
-    """Return why a peer was not reached: "connection refused", or a longer sentence without a full stop."""
+    """Describe a connection failure for the operator, e.g. "connection refused", without a final full stop."""
     match error:
         case RemoteError():
             return f"it {error.reason}"
         case ssl.SSLCertVerificationError():
             why = error.verify_message or error
-            return f"its certificate is not that of {peer}, issued by this cluster's authority ({why})"
+            return f"its certificate was not issued to {peer} by this cluster's CA ({why})"
         case ssl.SSLError():
             known = (text for alert, text in _ALERTS.items() if alert in str(error))
             return next(known, f"the connection broke ({error}); {_BROKE}")
@@ -113,9 +113,9 @@ def reason_of(error: BaseException | None, peer: str, host: str) -> str:
 
 
 def _described(error: BaseException | None) -> str:
-    # Of several addresses, asyncio quotes all errors in one text.
+    # If the host has several addresses, asyncio joins all their errors into one message.
     found = re.search(r"\[Errno (\d+)\]", str(error))
     if found is None or isinstance(error, ConnectionResetError | BrokenPipeError):
-        return f"the connection broke ({str(error or '') or 'it hung up'}); {_BROKE}"
+        return f"the connection broke ({str(error or '') or 'closed by the peer'}); {_BROKE}"
     text = os.strerror(int(found[1]))
     return text[0].lower() + text[1:]

@@ -1,4 +1,4 @@
-"""What the mesh says in the log about its peers' faults: each once a minute, and few for each peer."""
+"""Rate-limited logging of peer misbehaviour."""
 
 import logging
 
@@ -11,14 +11,17 @@ _INTERVAL_S = 60.0
 _KINDS_PER_MINUTE = 30
 
 STRANGERS = "strangers"
-"""All callers without a member's certificate, taken together: they can choose their addresses."""
+"""Stands for all clients without a member certificate, since they can choose their addresses. A journal field value."""
 THIS_NODE = "this node"
-"""Such complaints say themselves what to do."""
-_CURES = {STRANGERS: "close the mesh port to them in the firewall"}
+"""Stands for faults of the local node. Their reasons include the remedy."""
+_CURES = {STRANGERS: "block their access to the mesh port in the firewall"}
 
 
 class PeerFaultLog:
-    """Logs a complaint about a peer once a minute, and few different ones: a peer may choose numbers in a reason."""
+    """Logs each fault of a peer at most once a minute.
+
+    The number of distinct faults per peer is limited too, because a peer can vary the numbers in a reason.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -26,19 +29,20 @@ class PeerFaultLog:
         self._kinds = KeyedRateLimiter(_KINDS_PER_MINUTE / _INTERVAL_S, _KINDS_PER_MINUTE)
 
     def say(self, peer: str, reason: str, latest: str = "") -> None:
-        """Log a warning, if it is its turn.
+        """Log a warning unless it is throttled.
 
         Args:
-            peer: a member's name, or ``STRANGERS``.
-            latest: the latest caller that this is about, if there may be many.
+            peer: a member's name, ``UNAUTHENTICATED`` or ``THIS_NODE``.
+            latest: the most recent client, if ``peer`` stands for many.
         """
         now = self._clock()
         if self._turns.allows((peer, reason), now) and self._kinds.admits(peer, now):
-            who = f"{peer} (the latest: {latest})" if latest else peer
-            todo = "" if peer == THIS_NODE else f"; if this goes on, {_CURES.get(peer, f'read the log of {peer}')}"
-            _log.warning("mesh: %s: %s%s (said at most once a minute)", who, reason, todo, extra={"peer": peer})
+            name = "unauthenticated clients" if peer == STRANGERS else peer
+            who = f"{name} (latest: {latest})" if latest else name
+            todo = "" if peer == THIS_NODE else f"; if this persists, {_CURES.get(peer, f'read the log of {peer}')}"
+            _log.warning("mesh: %s: %s%s (logged at most once a minute)", who, reason, todo, extra={"peer": peer})
 
     def bug(self, error: BaseException) -> None:
-        """Log a bug of ours with its traceback: once a minute too, as a peer that can cause it can do so often."""
+        """Log an internal error with its traceback. Throttled too, as a peer may be able to trigger it at will."""
         if self._turns.allows(type(error).__name__, self._clock()):
-            _log.error("mesh: a bug refused a message; report it with the lines below", exc_info=error)
+            _log.error("mesh: internal error while handling a message; report it with the lines below", exc_info=error)

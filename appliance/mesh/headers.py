@@ -1,4 +1,4 @@
-"""What a message's HTTP headers say about it, so that a message of no use is known before its body is read."""
+"""HTTP headers that describe a message, so that an unwanted message is recognized before its body is read."""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -21,7 +21,7 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import MaskedUpdate
 
 SHORT_MESSAGE_BYTES = 128 * 1024
-"""A message that carries no model and no snapshot is shorter."""
+"""The size limit for messages that carry neither a model nor a snapshot."""
 
 LONG_TYPES = frozenset(
     wire_tag(kind) for kind in (RelayedEnvelope, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
@@ -29,11 +29,11 @@ LONG_TYPES = frozenset(
 
 
 class MessageHeaders(Struct, frozen=True, omit_defaults=True):
-    """What a message's headers say. A peer may write anything there: it is a hint until the message itself is read.
+    """The headers of a message. They are untrusted, and only a hint until the body has been decoded.
 
     Attributes:
-        term: of a ``SignedStatement``, the term of its statement.
-        key_id: of a message that carries an envelope, the key that opens it.
+        term: for a ``SignedStatement``, the term of the statement.
+        key_id: for a message with an envelope, the ID of the key that decrypts it.
     """
 
     type: Annotated[str, Meta(pattern=r"^[A-Za-z]{1,32}$")] = field(name="p2pfl-type")
@@ -42,12 +42,12 @@ class MessageHeaders(Struct, frozen=True, omit_defaults=True):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The label as HTTP headers."""
+        """The fields as HTTP headers."""
         return {name: str(value) for name, value in msgspec.to_builtins(self).items()}
 
 
 def label_of(message: MeshMessage) -> MessageHeaders:
-    """Return the label that a message must have. Raises RemoteError if there is no statement or no envelope in it."""
+    """Return the headers that a message must carry. Raises RemoteError if its statement or envelope is malformed."""
     kind = wire_tag(type(message))
     if isinstance(message, SignedStatement):
         return MessageHeaders(kind, term=decode_statement(message.payload).term)
@@ -57,8 +57,8 @@ def label_of(message: MeshMessage) -> MessageHeaders:
 
 
 def read_label(headers: Mapping[str, str]) -> MessageHeaders:
-    """Read a message's label from its HTTP headers. Raises RemoteError if the headers have no label."""
+    """Parse a request's HTTP headers. Raises RemoteError if the message headers are missing or invalid."""
     try:
         return msgspec.convert({name.lower(): value for name, value in headers.items()}, MessageHeaders, strict=False)
     except msgspec.ValidationError:
-        raise RemoteError("sent a message whose HTTP headers don't say what it is") from None
+        raise RemoteError("sent a message with missing or invalid HTTP headers") from None

@@ -1,4 +1,7 @@
-"""How much of this node's time a peer may take: token buckets. Pure: time is an argument."""
+"""Per-peer resource limits: token buckets, a bounded evicting set and a deduplication cache.
+
+Sans-I/O: the current time is passed as an argument.
+"""
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator
@@ -9,9 +12,9 @@ from msgspec import Struct
 from appliance.common.ids import Monotonic, NodeName
 
 PATIENCE_S = 10.0
-"""A peer that stays over its limit for this long does it on purpose."""
+"""A peer that exceeds its rate limit for this long is assumed to do so deliberately."""
 REFUSED_S = 10.0
-"""Such a peer is then refused for this long."""
+"""Such a peer is then rejected for this long."""
 
 _BURST_S = 10.0
 _EASY_BYTES_PER_S = 64 * 1024 * 1024
@@ -19,10 +22,10 @@ _REMEMBERED = 1024
 
 
 class TokenBucket:
-    """Tokens that come at a steady rate, up to a capacity; it begins full.
+    """A token bucket that starts full.
 
     Attributes:
-        capacity: tokens that may be spent at once after a rest.
+        capacity: the burst size.
     """
 
     def __init__(self, per_second: float, capacity: float, now: Monotonic) -> None:
@@ -32,18 +35,18 @@ class TokenBucket:
         self._at = now
 
     def level(self, now: Monotonic) -> float:
-        """Return the tokens that are there; below zero they are owed."""
+        """Return the number of available tokens. It is negative while the bucket is in debt."""
         self._level = min(self.capacity, self._level + (now - self._at) * self._per_second)
         self._at = now
         return self._level
 
     def spend(self, amount: float, now: Monotonic) -> float:
-        """Take tokens, even more than there are; return the seconds until nothing is owed."""
+        """Consume tokens, going into debt if necessary. Return the seconds until the debt is repaid."""
         self._level = self.level(now) - amount
         return max(0.0, -self._level / self._per_second)
 
     def spend_if_there(self, now: Monotonic) -> bool:
-        """Take one token if there is one; tell whether there was."""
+        """Consume one token if available, and return whether it was."""
         if self.level(now) < 1:
             return False
         self._level -= 1
@@ -51,7 +54,7 @@ class TokenBucket:
 
 
 class Limits(Struct, frozen=True):
-    """What one peer may send: a steady rate, and what may come at once after a rest."""
+    """The rate limits of one peer: sustained rates (``*_per_s``) and burst sizes (``*_at_once``)."""
 
     messages_per_s: float
     messages_at_once: float
@@ -60,12 +63,13 @@ class Limits(Struct, frozen=True):
 
 
 def limits_of(members: int, max_message_bytes: int) -> Limits:
-    """Return what a peer in a cluster of this size may send, so that no honest round ever waits.
+    """Return per-peer limits for a cluster of this size, high enough that an honest round is never throttled.
 
-    In one round a peer may send a model for each member (as leader to those that fetch it, or handing on what others
-    seal) and two of its own (update, proposed model). With receipts, tokens, openings and answers, that is about four
-    messages for each member. Two such rounds, with the longest messages allowed, may come at once. The steady rate is
-    one such round a second, or what a machine takes in beside its work if that is less; at least one message.
+    In one round a peer may send one model per member (as the aggregator to those that fetch it, or when forwarding
+    others' envelopes) and two of its own (update, proposed model). With receipts, tokens, round announcements and
+    replies, that is about four messages per member. The burst size covers two such rounds with maximum-size messages.
+    The sustained rate is one such round per second, capped at what a machine can receive alongside its other work, but
+    at least one message per second.
     """
     messages_per_s = 20.0 + 4.0 * members
     round_bytes = (members + 2) * max_message_bytes
@@ -78,7 +82,7 @@ def limits_of(members: int, max_message_bytes: int) -> Limits:
 
 
 class PeerQuota:
-    """What one peer may still send. Over its rate, a peer waits; if it still goes on, it is refused for a while."""
+    """The quota of one peer. A peer that exceeds its rate is throttled and, if it persists, temporarily rejected."""
 
     def __init__(self, limits: Limits, now: Monotonic) -> None:
         self._messages = TokenBucket(limits.messages_per_s, limits.messages_at_once, now)
@@ -87,7 +91,7 @@ class PeerQuota:
         self._refused_until = now
 
     def spend(self, size: int, now: Monotonic, *, messages: int = 1) -> float:
-        """Count a message of ``size`` bytes; return for how many seconds nothing more is to be read from this peer."""
+        """Charge a message of ``size`` bytes. Return the seconds for which to pause reading from this peer."""
         wait_s = max(self._messages.spend(messages, now), self._bytes.spend(size, now))
         if self._has_rested(now):
             self._owes_since = None
@@ -98,7 +102,7 @@ class PeerQuota:
         return wait_s
 
     def spend_received(self, size: int, now: Monotonic, *, messages: int) -> float:
-        """As ``spend``, for a batch that was read at once: one that alone exceeds ``PATIENCE_S`` is a flood."""
+        """Like ``spend``, for a batch that was already read. A wait over ``GRACE_PERIOD_S`` counts as a flood."""
         wait_s = self.spend(size, now, messages=messages)
         if wait_s > PATIENCE_S:
             self._refuse(now)
@@ -109,7 +113,7 @@ class PeerQuota:
         self._refused_until = Monotonic(now + REFUSED_S)
 
     def refused_s(self, now: Monotonic) -> float:
-        """Return for how many seconds more the peer is refused; 0 if it is not."""
+        """Return the remaining seconds for which the peer is rejected, or 0."""
         return max(0.0, self._refused_until - now)
 
     def _has_rested(self, now: Monotonic) -> bool:
@@ -117,7 +121,7 @@ class PeerQuota:
 
 
 class KeyedRateLimiter:
-    """Lets each source through at a steady rate. Memory is bounded: the longest-unseen source is forgotten first."""
+    """A token bucket per source. Memory is bounded by evicting the least recently seen source."""
 
     def __init__(self, per_second: float, at_once: float) -> None:
         self._per_second = per_second
@@ -125,7 +129,7 @@ class KeyedRateLimiter:
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
     def admits(self, source: Hashable, now: Monotonic) -> bool:
-        """Tell whether it is this source's turn, and if so, count it."""
+        """Return whether the source is within its rate, and if so, consume a token."""
         bucket = self._buckets.get(source)
         if bucket is None:
             bucket = self._buckets[source] = TokenBucket(self._per_second, self._at_once, now)
@@ -135,22 +139,18 @@ class KeyedRateLimiter:
         return bucket.spend_if_there(now)
 
 
-# A room with few places, in which the oldest guest gives way to the newest.
-
-
 Guest = TypeVar("Guest", bound=Hashable)
 
 
 class EvictingSet(Generic[Guest]):
-    """Guests with a size, each of a group; their sizes are bounded for each group, and over all.
+    """A size-bounded set with per-group limits. Adding to a full set evicts the oldest items.
 
-    An honest guest is done soon, and an attacker's stays for ever. So a full room shows out its oldest guest; if the
-    newcomer's group is full, that group's oldest.
+    Honest clients finish quickly while an attacker's linger, so the oldest item is evicted first. If the new item's
+    group is full, the oldest item of that group is evicted.
 
     Attributes:
-        per_group: bound of the sum of sizes in one group; None for no bound. A guest that alone is larger has the group
-            to itself.
-        total: the same over all groups.
+        per_group: the limit on the total size of one group, or None. An item that exceeds it is admitted alone.
+        total: the same limit across all groups.
     """
 
     def __init__(self, *, per_group: int | None = None, total: int | None = None) -> None:
@@ -164,11 +164,11 @@ class EvictingSet(Generic[Guest]):
         return len(self._guests)
 
     def __iter__(self) -> Iterator[Guest]:
-        """The guests that are in, oldest first; a copy, so that they may leave meanwhile."""
+        """Iterate over a copy of the items, oldest first, so that items can be removed during iteration."""
         return iter(tuple(self._guests))
 
     def enter(self, guest: Guest, group: Hashable, size: int = 1) -> list[Guest]:
-        """Let a guest in, as the newest; return who had to leave for it."""
+        """Add an item as the newest, and return the items that it evicted."""
         self.leave(guest)
         shown_out = []
         members = self._groups.get(group, {})
@@ -182,7 +182,7 @@ class EvictingSet(Generic[Guest]):
         return shown_out
 
     def leave(self, guest: Guest) -> None:
-        """Let a guest go; one that is not in changes nothing."""
+        """Remove an item if it is present."""
         if guest not in self._guests:
             return
         group, size = self._guests.pop(guest)
@@ -198,15 +198,11 @@ class EvictingSet(Generic[Guest]):
         return oldest
 
 
-# Remembers the ids of messages that came, in bounded memory that no peer can flush for the others.
-
-
 class DedupCache:
-    """Remembers the newest ids that each peer delivered, ``capacity`` over all peers.
+    """Remembers the most recent message IDs of each peer, up to ``capacity`` in total.
 
-    When the memory is full, the peer with the most ids loses its oldest one. So a peer that floods it soon has the
-    most, and from then on flushes only its own. An id that several peers delivered is kept for each, so that none of
-    them can have it forgotten for the others.
+    When the cache is full, the peer with the most IDs loses its oldest. A flooding peer soon has the most, and then
+    only evicts its own. An ID from several peers is stored for each, so none of them can evict it for the others.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -218,7 +214,7 @@ class DedupCache:
         return self._size
 
     def first(self, peer: NodeName, identifier: bytes) -> bool:
-        """Tell whether no peer delivered this id before, as far as is remembered; and remember it."""
+        """Record an ID, and return whether it is new, i.e. not cached for any peer."""
         is_first = not any(identifier in held for held in self._of_peer.values())
         held = self._of_peer.setdefault(peer, {})
         if identifier not in held:

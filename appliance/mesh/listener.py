@@ -1,4 +1,4 @@
-"""Accepts connections. Few at a time may be without a member's certificate, and not for long."""
+"""Accepts inbound TLS connections, and limits the number and lifetime of those that are not yet authenticated."""
 
 import asyncio
 import contextlib
@@ -18,9 +18,6 @@ from appliance.mesh.fault_log import STRANGERS, THIS_NODE, PeerFaultLog
 from appliance.mesh.limits import EvictingSet, KeyedRateLimiter
 from appliance.pki.identity import LANE, PASS
 
-# One connection from a caller: aiohttp's HTTP, and who the caller is.
-
-
 _KEEP_IDLE_S = 90.0
 _READ_BYTES = 256 * 1024
 _FIELD_BYTES = 1024
@@ -28,50 +25,49 @@ _FIELDS = 32
 
 
 class Listener(Protocol):
-    """Is told what happens to the connections."""
+    """Receives connection events."""
 
     def proven(self, connection: "Connection") -> None:
-        """TLS has checked the caller's certificate: ``names`` says whose it is."""
+        """Handle a completed TLS handshake. ``connection.names`` identifies the client."""
 
     def turns(self, connection: "Connection", transport: asyncio.Transport, kind: str) -> None:
-        """The same for a connection that is not for HTTP, but of another kind."""
+        """Take over a connection whose handshake selected a protocol other than HTTP."""
 
     def lost(self, connection: "Connection") -> None:
-        """A connection has ended, after its handshake."""
+        """Handle the close of a connection that had completed its handshake."""
 
     def at_fault(self, connection: "Connection", reason: str) -> None:
-        """The caller sent something that is not HTTP, or too long a head."""
+        """Handle a request that is not valid HTTP or has oversized headers."""
 
     def has_bug(self, error: BaseException) -> None:
-        """Our own code failed to deal with a request."""
+        """Handle an unexpected exception in a request handler."""
 
 
 class Connection(web.RequestHandler):
-    """Made for each socket that is accepted; the TLS handshake begins after that.
+    """An inbound HTTP connection and the identity of its client. Created on accept, before the TLS handshake.
 
-    An idle connection is cut after 90 s, and so is one with an incomplete head of a request, however often a byte of it
-    comes.
+    The connection is closed after 90 s without complete request headers, even if bytes keep trickling in.
 
     Attributes:
-        source: the caller's address, without its port.
-        names: the DNS names in the caller's certificate; empty before it has shown one.
+        source: the client's address, without the port.
+        names: the DNS names in the client's certificate; empty before the handshake.
         serial: the certificate's serial number.
-        is_lost: the connection has ended, or was dropped.
-        through: the member that passes it on; empty if the connection is direct.
+        is_closed: whether the connection has ended or was aborted.
+        via: the relay node; empty for a direct connection.
     """
 
     def __init__(
         self, http: web.Server, channel: socket.socket | None, source: str, keeper: Listener, through: NodeName = ""
     ) -> None:
-        """``channel``: None for a connection that was made before."""
+        """``sock`` is None for a connection that is already established."""
         super().__init__(
             http,
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]  # as AppRunner does it
             keepalive_timeout=_KEEP_IDLE_S,
-            # What is left of a refused message is read at its sender's rate, by our own handler.
+            # Our own handler drains the rest of a rejected message, subject to the sender's rate limit.
             lingering_time=0.0,
-            # An attacker's gzip would otherwise be unpacked before any limit.
+            # Otherwise an attacker's gzip body would be decompressed before any limit applies.
             auto_decompress=False,
             read_bufsize=_READ_BYTES,
             max_line_size=_FIELD_BYTES,
@@ -89,21 +85,21 @@ class Connection(web.RequestHandler):
 
     @property
     def is_made(self) -> bool:
-        """Whether the TLS handshake was completed."""
+        """Whether the TLS handshake has completed."""
         return self._channel is not None
 
     def drop(self) -> None:
-        """End the connection at once, in whatever state it is."""
+        """Abort the connection immediately, in any state."""
         self.is_lost = True
         if self._channel is not None:
             self._channel.abort()
         elif self._socket is not None:
-            # During the handshake, asyncio keeps the transport to itself, and ends it when the stream ends.
+            # During the handshake asyncio does not expose the transport, but closes it on EOF.
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The handshake is over (asyncio.Protocol)."""
+        """Read the client's certificate and dispatch on the ALPN protocol (asyncio.Protocol)."""
         self._channel = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
         if self.is_lost:
             self.drop()
@@ -113,13 +109,13 @@ class Connection(web.RequestHandler):
         self.serial = int(certificate.get("serialNumber", "0"), 16)
         kind = transport.get_extra_info("ssl_object").selected_alpn_protocol()
         if kind == LANE or (kind == PASS and self._socket is not None):
-            self._keeper.turns(self, self._channel, kind)  # type: ignore[arg-type]  # it was set just now
+            self._keeper.turns(self, self._channel, kind)  # type: ignore[arg-type]  # assigned above
             return
         super().connection_made(transport)
         self._keeper.proven(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """The connection has ended (asyncio.Protocol)."""
+        """Notify the observer (asyncio.Protocol)."""
         self.is_lost = True
         super().connection_lost(exc)
         self._keeper.lost(self)
@@ -131,9 +127,9 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a request that the parser refuses; aiohttp would send a page, and log a traceback each time."""
+        """Respond to a malformed or failed request. By default aiohttp sends a page and logs a traceback every time."""
         if status < web.HTTPInternalServerError.status_code:
-            self._keeper.at_fault(self, "sent something that is not an HTTP request, or has too long a head")
+            self._keeper.at_fault(self, "sent a malformed HTTP request or oversized headers")
         else:
             self._keeper.has_bug(exc or RuntimeError(message))
         response = web.Response(status=status)
@@ -142,9 +138,9 @@ class Connection(web.RequestHandler):
 
 
 PROVE_WITHIN_S = 5.0
-"""A handshake takes milliseconds; this is for bad networks. A caller that is not a member is heard for as long."""
+"""A handshake takes milliseconds; this allows for bad networks. Non-members are also disconnected after this time."""
 HANDSHAKES_PER_S = 10.0
-"""For one address, after a burst that is large enough for all members. A handshake costs a millisecond or two."""
+"""Per address, after a burst that is large enough for all members. A handshake costs one or two milliseconds."""
 
 _BACKLOG = 128
 _ACCEPTS_AT_ONCE = 16
@@ -154,10 +150,10 @@ _NO_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 
 class TlsAcceptor:
-    """Accepts connections and has them prove a certificate of the authority, or end.
+    """Accepts connections, and closes those that do not authenticate as a member in time.
 
     Attributes:
-        tls: the settings for each connection that is accepted from now on; may be replaced at any time.
+        tls: the TLS context for new connections. It may be replaced at any time.
     """
 
     def __init__(
@@ -180,19 +176,19 @@ class TlsAcceptor:
         self.expect(members)
 
     def expect(self, members: int) -> None:
-        """Set the bounds for a cluster of this size, whose nodes may all call at once, and from one address."""
+        """Set the limits for a cluster of this size, whose nodes may all connect at once and from one address."""
         self._unproven.per_group = 16 + 2 * members
         self._unproven.total = 64 + 4 * members
         self._turnstile = KeyedRateLimiter(HANDSHAKES_PER_S, 32.0 + 4 * members)
 
     async def open(self, host: str, port: int) -> None:
-        """Listen. Raises OSError."""
+        """Start listening. Raises OSError."""
         self._listeners = await _listen(host, port)
         for listener in self._listeners:
             self._watch(listener)
 
     async def close(self) -> None:
-        """Accept no more connections, and end the unproven ones."""
+        """Stop accepting connections, and abort the unauthenticated ones."""
         loop = asyncio.get_running_loop()
         for listener in self._listeners:
             loop.remove_reader(listener)
@@ -204,20 +200,20 @@ class TlsAcceptor:
         await asyncio.gather(*self._handshakes)
 
     def release(self, connection: Connection) -> None:
-        """Stop watching a connection: it has shown a member's certificate, or ended."""
+        """Stop tracking a connection that has authenticated as a member or was closed."""
         self._unproven.leave(connection)
         deadline = self._deadlines.pop(connection, None)
         if deadline is not None:
             deadline.cancel()
 
-    # --- one connection's way in -------------------------------------------------------------------------------------
+    # --- accepting a connection --------------------------------------------------------------------------------------
 
     def _watch(self, listener: socket.socket) -> None:
         if listener in self._listeners:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        """Accept a few waiting connections; the loop calls again while there are more."""
+        """Accept a batch of pending connections. The event loop calls this again while more are pending."""
         for _ in range(_ACCEPTS_AT_ONCE):
             try:
                 channel, address = listener.accept()
@@ -225,10 +221,10 @@ class TlsAcceptor:
                 return
             except OSError as error:
                 if error.errno not in _NO_RESOURCES:
-                    continue  # the caller is gone already (accept(2))
-                # The listener stays readable: without a pause the loop would do nothing else.
-                todo = "allow the node more open files (LimitNOFILE)"
-                self._complaints.say(THIS_NODE, f"can't accept connections now: {error.strerror}; {todo}")
+                    continue  # the client has already disconnected (accept(2))
+                # The listener stays readable, so without a pause the event loop would spin.
+                todo = "raise the node's open file limit (LimitNOFILE)"
+                self._complaints.say(THIS_NODE, f"can't accept connections: {error.strerror}; {todo}")
                 loop = asyncio.get_running_loop()
                 loop.remove_reader(listener)
                 loop.call_later(_ACCEPT_AGAIN_S, self._watch, listener)
@@ -238,13 +234,13 @@ class TlsAcceptor:
     def _take_in(self, channel: socket.socket, address: str) -> None:
         source = _source_of(address)
         if not self._turnstile.admits(source, self._clock()):
-            self._complaints.say(STRANGERS, "connect too often from one address", address)
+            self._complaints.say(STRANGERS, "too many connection attempts from one address", address)
             channel.close()
             return
         channel.setblocking(False)
         connection = self._make(channel, address)
         for oldest in self._unproven.enter(connection, source):
-            self._complaints.say(STRANGERS, "too many connections without a member's certificate", oldest.source)
+            self._complaints.say(STRANGERS, "too many connections without a member certificate", oldest.source)
             self.release(oldest)
             oldest.drop()
         self._deadlines[connection] = asyncio.get_running_loop().call_later(PROVE_WITHIN_S, self._too_late, connection)
@@ -258,8 +254,8 @@ class TlsAcceptor:
                 lambda: connection,
                 channel,
                 ssl=self.tls,
-                ssl_handshake_timeout=2 * PROVE_WITHIN_S,  # the deadline is ours, and comes first
-                # A caller that doesn't confirm the end of the connection is as good as gone.
+                ssl_handshake_timeout=2 * PROVE_WITHIN_S,  # our own deadline fires first
+                # A client that does not acknowledge the TLS shutdown is treated as gone.
                 ssl_shutdown_timeout=_SHUTDOWN_S,
             )
         except OSError as error:
@@ -270,30 +266,30 @@ class TlsAcceptor:
                 self.release(connection)
 
     def _too_late(self, connection: Connection) -> None:
-        reason = f"no member's certificate within {PROVE_WITHIN_S:g} s"
+        reason = f"no member certificate within {PROVE_WITHIN_S:g} s"
         self._complaints.say(STRANGERS, reason, connection.source)
         self.release(connection)
         connection.drop()
 
 
 def _source_of(address: str) -> object:
-    """Return what a caller can't choose at will: its IPv4 address, or the /64 network of its IPv6 address."""
+    """Return a rate-limiting key that a client can't choose freely: its IPv4 address, or its IPv6 /64 prefix."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     return ip if ip.version == 4 else int(ip) >> 64
 
 
 def _reason_of(error: OSError) -> str:
-    """Return the reason, without any text from the caller."""
+    """Describe a handshake error without including any client-supplied text."""
     if isinstance(error, ssl.SSLError):
         return error.reason or type(error).__name__
     return error.strerror or type(error).__name__
 
 
 async def _listen(host: str, port: int) -> list[socket.socket]:
-    """Return non-blocking listening sockets, on those addresses of a host's name that this machine has.
+    """Return non-blocking listening sockets for all addresses of ``host`` that are local to this machine.
 
     Raises:
-        OSError: it has none of them, or the port is taken on one.
+        OSError: none of the addresses is local, or the port is in use on one of them.
     """
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -305,7 +301,7 @@ async def _listen(host: str, port: int) -> list[socket.socket]:
         except OSError as error:
             problem = OSError(error.errno, os.strerror(error.errno or 0))
             if error.errno in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
-                continue  # such as ::1 for localhost, on a machine without IPv6
+                continue  # e.g. ::1 for localhost on a machine without IPv6
             for taken in listeners:
                 taken.close()
             raise problem from None

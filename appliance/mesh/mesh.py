@@ -1,4 +1,4 @@
-"""The mesh as the node sees it: send to one, broadcast to all, and be called for what arrives."""
+"""The node's interface to the mesh: send to one peer, broadcast, and receive through a callback."""
 
 import asyncio
 import logging
@@ -24,23 +24,23 @@ _DRAIN_S = 1.0
 
 
 class HttpMesh:
-    """This node's place in the mesh; an async context manager that listens and keeps a link to each peer.
+    """This node's mesh endpoint: an async context manager that runs the server and one client per peer.
 
-    Delivery is best effort: per peer in order; a message may be lost (the peer is down, or too slow for its queue) and
-    may come twice (the connection broke after it was taken). A node that needs an answer asks again.
+    Delivery is best effort and ordered per peer. A message may be lost (the peer is down, or its queue overflows) or
+    duplicated (the connection broke after delivery). A node that needs a reply must retry.
 
     Args:
-        members: all members, this node included.
-        identity: proves this node's name, and checks the peers'.
-        max_message_bytes: the longest message that is taken; also the bound of each peer's queue.
-        on_message: called on the event loop for each message, with the name that the sender's certificate proves. It
-            must not block. It may raise RemoteError to refuse a message.
-        wants: tells from the sender's name and a message's label whether the message is of any use; None takes all.
-        spool: makes files for long messages that come; None keeps them in memory too.
-        cluster: its name. Consensus talks only to nodes that have the same one.
+        members: all members, including this node.
+        identity: authenticates this node and verifies its peers.
+        max_message_bytes: the maximum size of an inbound message, and the capacity of each peer's send queue.
+        on_message: called on the event loop for each message, with the sender's authenticated name. It must not block.
+            It may raise RemoteError to reject the message.
+        wants: filters messages by sender and headers (``MessageFilter``). None accepts all.
+        spool: creates files for large inbound messages. None keeps them in memory.
+        cluster: the cluster name. Consensus streams are only established with nodes that have the same one.
 
-    Attributes:
-        level: the protocol that all peers know; nothing newer is sent (``words.protocol``).
+    The endpoint also holds the protocol version that all peers support, and sends nothing newer
+    (``appliance.protocol.versioning``).
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class HttpMesh:
         self.level = 1
 
     async def __aenter__(self) -> Self:
-        """Listen and start the links. Raises OperatorError if it can't listen; the text names port and key."""
+        """Start the server and the clients. Raises OperatorError, naming the config key, if it can't listen."""
         tls = self._identity.server_context()
         await self._server.start(self._node, self._me.host, self._me.mesh_port, tls, self.lanes)
         self.lanes.set_members(self._begins_with)
@@ -80,12 +80,12 @@ class HttpMesh:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Give what is queued for reachable peers a second, then close; takes about two seconds at most."""
+        """Drain the queues of reachable peers for up to a second, then close. Takes about two seconds at most."""
         try:
             async with asyncio.timeout(_DRAIN_S):
                 await asyncio.gather(*(link.drained() for link in self._links.values()))
         except TimeoutError:
-            _log.info("mesh: closing with messages unsent")
+            _log.info("mesh: closing with unsent messages")
         for link in self._links.values():
             self._close(link)
         await asyncio.gather(*self._closing)
@@ -93,20 +93,20 @@ class HttpMesh:
         await self._server.stop()
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
-        """Keep a link to each of these from now on, and take messages from them, and from nobody else."""
+        """Update the membership: connect to these nodes, and accept messages only from them."""
         self._server.set_members(members)
         for peer, link in list(self._links.items()):
-            if link.member != members.get(peer):  # it left, or came back elsewhere
+            if link.member != members.get(peer):  # removed, or its address has changed
                 self._close(self._links.pop(peer))
         for peer in sorted(members.keys() - self._links.keys() - {self._node}):
             link = self._links[peer] = PeerClient(peer, members[peer], self._tls, self._max_message_bytes, self.lanes)
             link.open()
 
     def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
-        """Use another certificate, or trust fewer ones, from now on.
+        """Switch to a new certificate or trust store.
 
-        Callers with one of the ``revoked`` certificates are cut off at once. Other connections go on as they were made;
-        this node's own are made anew.
+        Inbound connections that use a ``revoked`` certificate are aborted immediately; other inbound connections are
+        unaffected. Outbound connections are re-established.
         """
         self._identity = identity
         self._tls = identity.client_context()
@@ -120,7 +120,7 @@ class HttpMesh:
 
     @property
     def serials(self) -> dict[NodeName, int]:
-        """The serial numbers of the certificates with which the peers called last."""
+        """The serial number of the certificate that each peer last connected with."""
         return self._server.serials
 
     def _close(self, link: PeerClient) -> None:
@@ -129,21 +129,20 @@ class HttpMesh:
         task.add_done_callback(self._closing.discard)
 
     def send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
-        """Queue a message for one peer, or hand it to this node itself if ``peer`` is its name.
+        """Queue a message for one peer, or deliver it locally if ``peer`` is this node.
 
-        Args:
-            undelivered: called on the event loop when the peer could not be reached, or would not take it; not for a
-                message that gave way to newer ones, nor for one whose peer is no member any more.
+        The optional callback runs on the event loop if the peer was unreachable or turned this node away. It does not
+        run for a message that was dropped on queue overflow, or whose peer is no longer a member.
         """
         if not is_known(message, self.level):
             return
         if peer == self._node:
             self._hand_to_self(fitted(message, self.level))
-        elif (link := self._links.get(peer)) is not None:  # one that is no member any more gets nothing
+        elif (link := self._links.get(peer)) is not None:  # messages to former members are dropped
             link.put(self._parcel(message, undelivered))
 
     def broadcast(self, message: MeshMessage, *, to: Collection[NodeName] | None = None) -> None:
-        """Queue a message for every peer, or for those in ``to``; encoded once, and all queues share its bytes."""
+        """Queue a message for all peers, or for those in ``to``. It is encoded once, and the queues share the bytes."""
         if not is_known(message, self.level):
             return
         parcel = self._parcel(message)
@@ -152,23 +151,23 @@ class HttpMesh:
                 link.put(parcel)
 
     def _parcel(self, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> OutboundMessage:
-        """Pack a message. Revoked nodes get the revocation list, and nothing else: so they learn why nobody answers."""
+        """Encode a message. Revoked nodes receive only the CRL, so that they learn why they are being rejected."""
         tls = self._tls_to_revoked if isinstance(message, Revocations) else None
         return OutboundMessage(label_of(message).headers, encode_parts(fitted(message, self.level)), undelivered, tls)
 
     @property
     def ways(self) -> dict[NodeName, str]:
-        """How each peer is reached: ``direct``, ``it dials us``, ``through node1``, or why it is not."""
+        """The route to each peer (``direct``, ``it dials us``, ``through node1``), or the reason why there is none."""
         return self.lanes.ways_by_peer
 
     @property
     def protocols(self) -> Mapping[NodeName, int]:
-        """The protocol number that each peer has told last, be it up or down."""
+        """The protocol version that each peer last announced, whether or not it is connected."""
         return self.lanes.protocols
 
     @property
     def twins(self) -> Collection[NodeName]:
-        """The nodes that run twice, this one included: somebody copied their folders."""
+        """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
         return self.lanes.twins
 
     @property
@@ -178,26 +177,26 @@ class HttpMesh:
 
     @property
     def unreachable(self) -> dict[NodeName, str]:
-        """The peers that the last message did not reach, each with the reason in words."""
+        """The peers that the last message failed to reach, each with the reason."""
         return {peer: link.problem for peer, link in self._links.items() if link.problem}
 
     @property
     def lost(self) -> dict[NodeName, int]:
-        """For each peer, how many messages were given up so far: it was down, or too slow for its queue."""
+        """The number of undelivered messages per peer, because it was down or its queue overflowed."""
         return {peer: link.failed + link.dropped for peer, link in self._links.items()}
 
     @property
     def held_back(self) -> dict[NodeName, int]:
-        """For each peer that sent more than its share, how many of its messages had to wait or were refused for it."""
+        """The number of messages per peer that were delayed or rejected for exceeding its rate limit."""
         return dict(self._server.held_back)
 
     def _hand_to_self(self, message: MeshMessage) -> None:
-        """Deliver later and not now: a sender is never called back before its call has returned."""
+        """Deliver in a later loop iteration, so that the sender is never re-entered before its call returns."""
         asyncio.get_running_loop().call_soon(self._take_own, message)
 
     def _take_own(self, message: MeshMessage) -> None:
         try:
             self._on_message(self._node, message)
         except RemoteError as error:
-            # As good as a lost message: a node that needs an answer asks again.
-            _log.debug("mesh: a message of this node to itself is refused: %s", error.reason)
+            # Equivalent to a lost message: a node that needs a reply retries.
+            _log.debug("mesh: rejected a message from this node to itself: %s", error.reason)

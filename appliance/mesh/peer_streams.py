@@ -1,4 +1,7 @@
-"""The two lanes to one peer. The side that can opens them, and opens them again when they end."""
+"""Maintains the two consensus streams to one peer, and detects duplicate node identities.
+
+Whichever side can dial opens the streams, and reopens them when they close.
+"""
 
 import asyncio
 import contextlib
@@ -16,20 +19,18 @@ from appliance.mesh.limits import REFUSED_S, Limits, PeerQuota
 from appliance.mesh.stream import GREETED_WITHIN_S, ConsensusStream, FrameKind, Hello, read_hello, read_names
 from appliance.protocol.versioning import PROTOCOL
 
-# Finds out whether a member runs twice: somebody copied its folder to another machine. Pure: time is an argument.
-#
-# Each start of a node has a random number, which is never shown again after the next start. Two processes with the same
-# key replace each other's connections, so their numbers take turns.
-
-
 WITHIN_S = 60.0
 RETURNS = 3
-"""How many returns to an earlier number within that time show that a member runs twice."""
+"""The number of reappearances of an earlier boot ID, within the window, that indicates a duplicate."""
 _REMEMBERED = 8
 
 
 class DuplicateNodeDetector:
-    """Whether one member runs twice."""
+    """Detects that two processes run as the same member, because its directory was copied to another machine.
+
+    Each start of a node has a random boot ID, which never appears again after the next start. Two processes with the
+    same key keep replacing each other's connections, so their boot IDs alternate. Sans-I/O: time is an argument.
+    """
 
     def __init__(self) -> None:
         self._starts: deque[bytes] = deque(maxlen=_REMEMBERED)
@@ -37,7 +38,7 @@ class DuplicateNodeDetector:
         self._returns: deque[Monotonic] = deque(maxlen=RETURNS)
 
     def heard(self, start: bytes, now: Monotonic) -> bool:
-        """The member has met this node; tell whether it has started since, as far as is remembered."""
+        """Record the boot ID of a new stream. Return whether it is unknown, i.e. the peer has restarted."""
         is_new = start not in self._starts
         if is_new:
             self._starts.append(start)
@@ -47,77 +48,77 @@ class DuplicateNodeDetector:
         return is_new
 
     def run_twice(self, now: Monotonic) -> bool:
-        """Tell whether two processes have met this node lately."""
+        """Return whether two processes have recently connected under this identity."""
         return len(self._returns) == RETURNS and now - self._returns[0] < WITHIN_S
 
 
 GIVE_WAY_S = 1.0
-"""Each side opens one lane. If the peer has not opened its own for so long, it can't, and this node opens both."""
+"""Each side opens one stream. If the peer has not opened its own after this time, this node opens both."""
 AGAIN_AFTER_S = 0.1, 1.0
-"""The first pause between two attempts, and the longest."""
+"""The initial and the maximum backoff between connection attempts."""
 CLOSED_FOR_S = 30.0
-"""A peer that takes no connection from here, and is reached otherwise, is dialled again after this time."""
+"""The interval for redialing a peer that accepts no connections from here but is reachable by another route."""
 RENEWED_EVERY_S = 3600.0
-"""A lane of this age is replaced: a new one shows that both certificates still count."""
+"""Streams are replaced at this age: a new handshake confirms that both certificates are still valid."""
 SETTLED_S = 5.0
-"""A lane that ends earlier is not opened again at once."""
+"""The backoff is reset only if a stream stayed open for this long."""
 _UNGREETED = 4
 _THIRDS = 2
-"""How many third members are tried at a time."""
+"""The number of relay nodes tried per attempt."""
 
 LIMITS = Limits(messages_per_s=500.0, messages_at_once=10_000.0, bytes_per_s=8.0 * 2**20, bytes_at_once=64.0 * 2**20)
-"""For both lanes together. A leader sends some 20 frames a second, and more only to a follower that catches up."""
+"""Shared by both streams. A leader sends about 20 frames per second, and more only to a lagging follower."""
 
 
 class Owner(Protocol):
-    """What a pair asks of its node, and tells it."""
+    """The services and callbacks that ``PeerStreams`` needs from its node."""
 
     @property
     def start(self) -> bytes:
-        """This start of the node (``Hello``)."""
+        """The random ID of this start of the node (``Hello``)."""
 
     @property
     def cluster(self) -> str:
-        """The cluster's name, as this node has it."""
+        """The cluster name in this node's configuration."""
 
     def dialled_by(self) -> frozenset[NodeName]:
         """Return the peers that dial this node."""
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
-        """Return the members that can pass bytes on to a peer, in an order that differs by pair."""
+        """Return the members that can relay to a peer, in an order that differs for each pair of nodes."""
 
     async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
-        """Open a lane. Raises OSError."""
+        """Open a direct stream. Raises OSError."""
 
     async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
-        """Open a lane through a third member. Raises OSError."""
+        """Open a stream through a relay node. Raises OSError."""
 
     def explain(self, peer: NodeName, error: BaseException) -> str:
-        """Say in words why a peer was not reached."""
+        """Describe a connection failure for the operator."""
 
     def met(self, peer: NodeName) -> None:
-        """There is a lane to a peer again."""
+        """Handle the opening of the first stream to a peer."""
 
     def parted(self, peer: NodeName) -> None:
-        """The last lane to a peer has ended."""
+        """Handle the close of the last stream to a peer."""
 
     def heard(self, peer: NodeName, content: bytes) -> None:
-        """A peer has sent this to consensus."""
+        """Handle a consensus message from a peer."""
 
     def called(self, peer: NodeName, content: bytes) -> None:
-        """A peer asks to be dialled. Raises RemoteError."""
+        """Handle a peer's request to be dialed back. Raises RemoteError."""
 
     def at_fault(self, peer: NodeName, reason: str) -> None:
-        """A peer broke the protocol."""
+        """Handle a protocol violation by a peer."""
 
 
 class PeerStreams:
-    """This node's side of a pair.
+    """This node's end of the two streams to one peer.
 
     Attributes:
-        problem: why the peer could not be dialled last; empty if it could, or nobody tried.
-        protocol: the peer's protocol number; None before the first meeting.
-        dialled_by: the members that dial the peer, as it says.
+        dial_error: the reason why the last dial failed; empty if it succeeded or none was attempted.
+        protocol: the peer's protocol version; None before its first ``HELLO``.
+        dialed_by: the members that dial the peer, as reported by the peer.
     """
 
     def __init__(self, me: NodeName, peer: NodeName, owner: Owner) -> None:
@@ -138,32 +139,32 @@ class PeerStreams:
         self._twins = DuplicateNodeDetector()
         self._called_twin_at = -math.inf
         self._news = asyncio.Event()
-        self._task = self._loop.create_task(self._keep(), name=f"lanes to {peer}")
+        self._task = self._loop.create_task(self._keep(), name=f"streams to {peer}")
 
     def _now(self) -> Monotonic:
         return Monotonic(self._loop.time())
 
-    # --- what can be asked -------------------------------------------------------------------------------------------
+    # --- state -------------------------------------------------------------------------------------------------------
 
     @property
     def lanes(self) -> list[ConsensusStream]:
-        """The lanes that there are; a direct one first."""
+        """The open streams, direct ones first."""
         return sorted(self._lanes.values(), key=lambda lane: bool(lane.through))
 
     @property
     def is_direct(self) -> bool:
-        """Whether there is a lane that no third member passes on."""
+        """Whether at least one stream is not relayed."""
         return any(not lane.through for lane in self._lanes.values())
 
     @property
     def dials_us(self) -> bool:
-        """Whether the peer has dialled this node for the lane that the peer has to open."""
+        """Whether the peer has opened its own stream by dialing this node directly."""
         theirs = self._lanes.get(1 - self._own)
         return theirs is not None and not theirs.through and not theirs.opened_here
 
     @property
     def way(self) -> str:
-        """How the peer is reached, or why it is not."""
+        """The route to the peer, or the reason why there is none. The route strings are part of the status API."""
         if not self._lanes:
             return self.problem or "not reached yet"
         through = sorted({lane.through for lane in self._lanes.values()})
@@ -173,27 +174,27 @@ class PeerStreams:
 
     @property
     def runs_twice(self) -> bool:
-        """Whether two processes say that they are the peer."""
+        """Whether two processes use the peer's identity."""
         return self._twins.run_twice(self._now())
 
     @property
     def hears_twins(self) -> bool:
-        """Whether the peer hears this node from two processes."""
+        """Whether the peer recently reported that two processes use this node's identity."""
         return self._loop.time() < self._called_twin_at + WITHIN_S
 
     def send(self, kind: FrameKind, content: bytes) -> None:
-        """Send on both lanes, as a lost packet holds up only one of them. Raft can take repetitions."""
+        """Send on both streams, so that a lost packet delays only one copy. Raft tolerates duplicates."""
         for lane in self._lanes.values():
             lane.send(kind, content)
 
     def call(self, content: bytes) -> None:
-        """Ask the peer to dial this node; on one lane, as a ticket is valid once."""
+        """Ask the peer to dial this node. Uses only one stream, because a ticket is single-use."""
         self.lanes[0].send(FrameKind.CALL, content)
 
-    # --- lanes come and go -------------------------------------------------------------------------------------------
+    # --- stream lifecycle --------------------------------------------------------------------------------------------
 
     def accept(self, through: NodeName = "") -> ConsensusStream | None:
-        """Return this side of a lane that the peer opens; None if it is refused for a while."""
+        """Return the local end of an inbound stream, or None while the peer is banned for flooding."""
         if self._allowance.refused_s(self._now()):
             return None
         if len(self._ungreeted) == _UNGREETED:
@@ -203,25 +204,25 @@ class PeerStreams:
         return lane
 
     def cut(self, serials: frozenset[int] | None = None) -> None:
-        """End the lanes on which the peer showed one of these certificates; None: all lanes."""
+        """Abort the streams on which the peer presented one of these certificates, or all streams if None."""
         for lane in [*self._lanes.values(), *self._ungreeted]:
             if serials is None or lane.serial in serials:
                 lane.end()
 
     def renew(self) -> None:
-        """Open the lanes anew that this node has opened: one of the two certificates may not count any more."""
+        """Reopen the streams that this node dialed, because one of the two certificates may have become invalid."""
         self._proven_since = self._loop.time()
         self._news.set()
 
     async def close(self) -> None:
-        """End all lanes, for good."""
+        """Close all streams permanently."""
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
         self.cut()
 
     def lost(self, lane: ConsensusStream, reason: BaseException | None) -> None:
-        """A lane has ended (``LaneKeeper``)."""
+        """Handle the close of a stream (``StreamOwner``)."""
         if lane in self._ungreeted:
             self._ungreeted.remove(lane)
         if isinstance(reason, RemoteError):
@@ -238,10 +239,10 @@ class PeerStreams:
     # --- frames ------------------------------------------------------------------------------------------------------
 
     def heard(self, lane: ConsensusStream, kind: int, content: bytes) -> None:
-        """A frame came (``LaneKeeper``)."""
+        """Dispatch a received frame (``StreamOwner``)."""
         if not lane.greeting.done():
             if kind != FrameKind.HELLO:
-                raise RemoteError("begins a connection for consensus with something else than its protocol")
+                raise RemoteError("opened a consensus stream without a valid HELLO frame")
             self._greeted(lane, read_hello(content))
         elif kind == FrameKind.CONSENSUS:
             self._owner.heard(self.peer, content)
@@ -253,35 +254,35 @@ class PeerStreams:
             self._called_twin_at = self._loop.time()
 
     def pace(self, size: int, frames: int) -> float:
-        """Count what came (``LaneKeeper``)."""
+        """Charge received data to the peer's quota (``StreamOwner``)."""
         now = self._now()
         wait_s = self._allowance.spend_received(size, now, messages=frames)
         if self._allowance.refused_s(now):
-            raise RemoteError(f"floods this node with messages for consensus: it is refused for {REFUSED_S:g} s")
+            raise RemoteError(f"is flooding this node with consensus messages; rejecting it for {REFUSED_S:g} s")
         return wait_s
 
     def hello(self, slot: int) -> bytes:
-        """Return what a ``HELLO`` says (``LaneKeeper``)."""
+        """Return the payload of a ``HELLO`` frame (``StreamOwner``)."""
         return msgspec.msgpack.encode(Hello(PROTOCOL, self._owner.start, slot, self._owner.cluster))
 
     def alive(self) -> bytes:
-        """Return what an ``ALIVE`` says (``LaneKeeper``)."""
+        """Return the payload of a ``KEEPALIVE`` frame (``StreamOwner``)."""
         return msgspec.msgpack.encode(sorted(self._owner.dialled_by()))
 
     def _greeted(self, lane: ConsensusStream, hello: Hello) -> None:
         if lane.opened_here:
             if hello.slot != lane.slot:
-                raise RemoteError("answers for another connection than the one that it was asked for")
+                raise RemoteError("replied with a HELLO frame for the wrong stream")
         else:
             self._ungreeted.remove(lane)
             lane.slot = hello.slot
             lane.send(FrameKind.HELLO, self.hello(hello.slot))
         if hello.cluster != self._owner.cluster:
-            raise RemoteError(f"takes the cluster's name for {hello.cluster}, and it is {self._owner.cluster}")
+            raise RemoteError(f"has the cluster name {hello.cluster}, but this cluster is {self._owner.cluster}")
         lane.greeting.set_result(None)
         self.protocol = hello.protocol
         if self._twins.heard(hello.start, self._now()):
-            self._dial_at = -math.inf  # it has just started: perhaps it can be dialled now
+            self._dial_at = -math.inf  # the peer has restarted, so dialing it may work now
         if self.runs_twice:
             lane.send(FrameKind.TWICE)
         is_first, former = not self._lanes, self._lanes.get(hello.slot)
@@ -293,10 +294,10 @@ class PeerStreams:
         if is_first:
             self._owner.met(self.peer)
 
-    # --- who opens them ----------------------------------------------------------------------------------------------
+    # --- dialing -----------------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
-        """Open missing lanes, and replace old ones, as soon as it is this node's turn."""
+        """Open missing streams and replace old ones as they become due."""
         while True:
             due, slot = min((self._due(slot), slot) for slot in (0, 1))
             if due > self._loop.time():
@@ -310,7 +311,7 @@ class PeerStreams:
             self._pause_s = min(2 * self._pause_s, AGAIN_AFTER_S[1])
 
     def _due(self, slot: int) -> float:
-        """Return when this node is to open a lane."""
+        """Return the time at which this node should open the stream in ``slot``."""
         lane, is_own = self._lanes.get(slot), slot == self._own
         if lane is None:
             due = self._vacant_since[slot] + (0.0 if is_own else GIVE_WAY_S)
@@ -320,19 +321,19 @@ class PeerStreams:
             due = self._dial_at
         elif lane.opened_here:
             due = lane.made_at + RENEWED_EVERY_S if lane.made_at >= self._proven_since else -math.inf
-        else:  # the peer has opened it; look now and then whether it can be dialled too
+        else:  # opened by the peer; periodically check whether it can be dialed too
             due = self._dial_at if is_own and self.problem else math.inf
         return max(due, self._again_at)
 
     async def _open(self, slot: int) -> None:
         if not self.problem or self._loop.time() >= self._dial_at:
             self.problem = await self._try(ConsensusStream(self, slot=slot), self._owner.dial)
-            # Without any lane, the next attempt comes after the usual pause.
+            # If there is no stream at all, retry after the normal backoff.
             self._dial_at = self._loop.time() + (CLOSED_FOR_S if self._lanes else 0.0)
         if not self.problem or slot != self._own or self.is_direct:
             return
         thirds, lane = self._owner.relays_to(self.peer), self._lanes.get(slot)
-        # Each of the two lanes goes through another member, if there are two, so that either may fail.
+        # Route the two streams through different relays if possible, so that either relay may fail.
         for third in (thirds[slot:] + thirds[:slot])[:_THIRDS]:
             if lane is not None and lane.through == third:
                 return
@@ -340,17 +341,17 @@ class PeerStreams:
                 return
 
     async def _try(self, lane: ConsensusStream, opens: Callable[[NodeName, ConsensusStream], Awaitable[None]]) -> str:
-        """Open a lane; return why the peer was not reached, or an empty string."""
+        """Open a stream. Return the reason for a failure, or an empty string on success."""
         error: BaseException | None
         try:
             async with asyncio.timeout(GREETED_WITHIN_S):
                 await opens(self.peer, lane)
-                # In TLS 1.3, a peer refuses this node's certificate only after the handshake.
+                # In TLS 1.3, the client learns only after the handshake that its certificate was rejected.
                 error = await lane.greeting
                 is_refused = isinstance(error, ssl.SSLError | ConnectionResetError)
-        except OSError as problem:  # TimeoutError is one
+        except OSError as problem:  # includes TimeoutError
             error, is_refused = problem, isinstance(problem, ssl.SSLCertVerificationError)
             lane.end(problem)
         if is_refused and not lane.through:
-            self.cut()  # what is still open must not hide that new connections are impossible
+            self.cut()  # open streams must not mask the fact that new connections are impossible
         return "" if error is None else self._owner.explain(self.peer, error)

@@ -1,11 +1,12 @@
-"""Ways to a peer that takes no connection from here: it calls back, or a third member passes bytes on unread.
+"""Reaches outbound-only peers, by a reverse connection or through a relay node.
 
-A node that wants a connection sends a ticket on a lane, and gets it back on a connection that the other side opens:
+A node that needs a connection sends a one-time ticket on a consensus stream. The other side dials back and presents it:
 
-    a -> b   CALL ticket          ``b`` dials ``a``: "ticket". They go on as if ``a`` had dialled
-    a -> r   dials: "ticket, b"   r -> b   CALL ticket, passed on     ``b`` dials ``r``: "ticket", and r joins the two
+    reverse:  a -> b: DIAL_BACK(ticket).  b dials a and sends the ticket. They proceed as if a had dialed b.
+    relayed:  a dials r and sends (ticket, b).  r -> b: DIAL_BACK(ticket, relayed).  b dials r and sends the ticket.
+              r splices the two connections.
 
-Through ``r`` goes a TLS connection between ``a`` and ``b``, so ``r`` reads and changes nothing.
+A relayed connection carries end-to-end TLS between ``a`` and ``b``, so ``r`` can neither read nor modify the traffic.
 """
 
 import asyncio
@@ -23,17 +24,14 @@ from appliance.mesh.dialer import Dialler
 from appliance.mesh.fault_log import PeerFaultLog
 from appliance.pki.identity import PASS, POST
 
-# A connection between two owners: the bytes that come meanwhile are kept for the next owner.
-
-
 _MOST_BYTES = 64 * 1024
 
 
 class BufferedConnection(asyncio.Protocol):
-    """Keeps the bytes that come until somebody takes the connection over.
+    """Buffers incoming bytes until the connection is handed over to another protocol.
 
     Attributes:
-        transport: the connection, once it is made.
+        transport: set once the connection is established.
     """
 
     def __init__(self) -> None:
@@ -43,28 +41,28 @@ class BufferedConnection(asyncio.Protocol):
         self._is_made = self._is_lost = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The connection begins (asyncio.Protocol)."""
+        """Store the transport (asyncio.Protocol)."""
         self.transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
         self._is_made = True
-        self.data_received(b"")  # inside another TLS connection, the first bytes can come before this
+        self.data_received(b"")  # with nested TLS, the first bytes can arrive before this call
 
     def data_received(self, data: bytes) -> None:
-        """Keep the bytes (asyncio.Protocol)."""
+        """Buffer the bytes, and pause reading when the buffer is full (asyncio.Protocol)."""
         self._content += data
         self._news.set()
         if self._is_made and len(self._content) > _MOST_BYTES:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 - asyncio's signature
-        """The connection has ended (asyncio.Protocol)."""
+        """Wake up a waiting reader (asyncio.Protocol)."""
         self._is_lost = True
         self._news.set()
 
     async def take(self, count: int) -> bytes:
-        """Return the next bytes. Raises ConnectionError if the connection ends before."""
+        """Read exactly ``count`` bytes. Raises ConnectionError if the connection closes first."""
         while len(self._content) < count:
             if self._is_lost:
-                raise ConnectionResetError("it hung up")
+                raise ConnectionResetError("closed by the peer")
             self._news.clear()
             await self._news.wait()
         taken = bytes(self._content[:count])
@@ -72,13 +70,13 @@ class BufferedConnection(asyncio.Protocol):
         return taken
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Give the connection to its next owner, with what has come. Raises ConnectionError if it has ended."""
+        """Pass the connection and the buffered bytes to another protocol. Raises ConnectionError if it is closed."""
         if self._is_lost:
-            raise ConnectionResetError("it hung up")
+            raise ConnectionResetError("closed by the peer")
         transport = self.transport
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
-        owner = transport.get_protocol()  # the next one may have passed it on
+        owner = transport.get_protocol()  # the new protocol may have handed it over in turn
         if self._content and isinstance(owner, asyncio.Protocol):
             owner.data_received(bytes(self._content))
         transport.resume_reading()
@@ -87,32 +85,32 @@ class BufferedConnection(asyncio.Protocol):
 TICKET_BYTES = 16
 ANSWER_WITHIN_S = 5.0
 PASSED_ON = 256
-"""Connections that this node passes on at the same time, at most."""
+"""The maximum number of connections that this node relays at once."""
 _EACH = 64
-"""How many of these one member may have; and how many calls of one peer are answered at the same time."""
+"""The per-member limit on relayed connections, and on concurrent dial-backs."""
 _THROUGH = b"through"
 _UNHEARD_MS = 30_000
 _TCP_USER_TIMEOUT = 18
 
 Serve = Callable[[BufferedConnection, NodeName], None]
-"""Takes a connection on which a peer sends the requests, and the member that passes it on, or an empty string."""
+"""Serves a connection on which the peer sends requests. The second argument is the relay node, or empty."""
 
 
 class RelayHost(Protocol):
-    """What the lanes do for ``Relay``."""
+    """The services that ``Relay`` needs from the stream manager."""
 
     def place(self, peer: NodeName) -> Member:
-        """Return where a member is reached. Raises ConnectionAbortedError if it has just left."""
+        """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
 
     def call(self, peer: NodeName, content: bytes) -> None:
-        """Send a ``CALL`` to a peer that dials this node. Raises ConnectionError if it does not."""
+        """Send ``DIAL_BACK`` to a peer that dials this node. Raises ConnectionError if it does not."""
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
-        """Return the members that can pass bytes on to a peer."""
+        """Return the members that can relay to a peer."""
 
 
 class _Pipe(asyncio.Protocol):
-    """Writes the bytes that come to another connection, no faster than that one takes them."""
+    """Forwards incoming bytes to another transport, with backpressure."""
 
     def __init__(self, other: asyncio.Transport, ended: Callable[[], None]) -> None:
         self._other = other
@@ -139,7 +137,7 @@ class _Pipe(asyncio.Protocol):
 
 
 class Relay:
-    """Its methods run on the event loop.
+    """Requests, answers and relays reverse connections. All methods must run on the event loop.
 
     Args:
         serve: see ``Serve``.
@@ -157,26 +155,26 @@ class Relay:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
-        """Answer nobody and pass nothing on any more."""
+        """Abort all relayed connections and cancel pending dial-backs."""
         for end in list(self._ends):
             end.abort()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # --- who wants a connection --------------------------------------------------------------------------------------
+    # --- requesting a connection -------------------------------------------------------------------------------------
 
     async def open(self, peer: NodeName) -> BufferedConnection:
-        """Return a connection on which this node asks and the peer answers. Raises OSError if there is no way."""
+        """Return a reverse or relayed connection for sending requests to a peer. Raises OSError if both fail."""
         with contextlib.suppress(ConnectionError):
             return await self._call(peer, secrets.token_bytes(TICKET_BYTES))
         for third in self._lanes.relays_to(peer):
             with contextlib.suppress(OSError):
                 return await self.through(third, peer, POST)
-        raise ConnectionRefusedError("no member passes anything on to it")
+        raise ConnectionRefusedError("no relay to it is available")
 
     async def through(self, third: NodeName, peer: NodeName, kind: str) -> BufferedConnection:
-        """Return a connection to a peer that a third member passes on. Raises OSError."""
+        """Return a connection to a peer through the given relay node. Raises OSError."""
         ticket = secrets.token_bytes(TICKET_BYTES)
         outer, inner = await self._dial(third, ticket, peer), BufferedConnection()
         try:
@@ -187,7 +185,7 @@ class Relay:
         return inner
 
     async def _call(self, peer: NodeName, ticket: bytes, about: bytes = b"") -> BufferedConnection:
-        """Have a peer dial this node, and wait for it. Raises OSError."""
+        """Ask a peer to dial this node, and wait for the connection. Raises OSError."""
         answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
         self._wanted[ticket] = peer, answer
         try:
@@ -203,15 +201,15 @@ class Relay:
         transport.write(ticket + bytes([len(name)]) + name)
         return transport
 
-    # --- who is wanted -----------------------------------------------------------------------------------------------
+    # --- dialing back ------------------------------------------------------------------------------------------------
 
     def called(self, caller: NodeName, content: bytes) -> None:
-        """A peer asks to be dialled. Raises RemoteError if the content is not valid."""
+        """Handle a peer's request to be dialed back. Raises RemoteError if it is malformed or over the limit."""
         ticket, about = content[:TICKET_BYTES], content[TICKET_BYTES:]
         if len(ticket) < TICKET_BYTES or about not in {b"", _THROUGH}:
-            raise RemoteError("asks to be dialled in a way that can't be read")
+            raise RemoteError("sent a malformed dial-back request")
         if self._answering[caller] >= _EACH:
-            raise RemoteError("asks to be dialled too often")
+            raise RemoteError("sent too many dial-back requests")
         self._answering[caller] += 1
         task = self._begin(self._answer(ticket, caller, is_passed_on=bool(about)))
         task.add_done_callback(lambda _: self._answering.subtract([caller]))
@@ -230,10 +228,10 @@ class Relay:
             transport.abort()
             raise
 
-    # --- who is dialled ----------------------------------------------------------------------------------------------
+    # --- accepting a ticket ------------------------------------------------------------------------------------------
 
     def accept(self, peer: NodeName, transport: asyncio.Transport) -> None:
-        """A member has dialled with a ticket."""
+        """Accept a connection on which a member will present a ticket."""
         held = BufferedConnection()
         transport.set_protocol(held)
         held.connection_made(transport)
@@ -251,7 +249,7 @@ class Relay:
                 return
             called, answer = self._wanted.get(ticket, ("", None))
             if answer is None or answer.done() or called != peer:
-                self._complaints.say(peer, "brought a ticket for a connection that nobody waits for")
+                self._complaints.say(peer, "presented an unknown or expired dial-back ticket")
                 raise ConnectionRefusedError
             answer.set_result(held)
         except BaseException:
@@ -259,9 +257,9 @@ class Relay:
             raise
 
     async def _join(self, peer: NodeName, held: BufferedConnection, ticket: bytes, wanted: NodeName) -> None:
-        """Join a member's connection with that of the one it wants. Raises OSError."""
+        """Ask ``target`` to dial back, and splice its connection with that of ``peer``. Raises OSError."""
         if self._passed_on.total() >= PASSED_ON or self._passed_on[peer] >= _EACH:
-            self._complaints.say(peer, f"wants more passed on than the {_EACH} connections that it may have")
+            self._complaints.say(peer, f"exceeded the limit on relayed connections ({_EACH} per member)")
             raise ConnectionRefusedError
         if ticket in self._wanted:
             raise ConnectionRefusedError
@@ -287,11 +285,11 @@ class Relay:
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         async def quietly() -> None:
-            with contextlib.suppress(OSError):  # the side that waits asks again, or asks another member
+            with contextlib.suppress(OSError):  # the requesting side retries, possibly through another relay
                 await work
 
         task = asyncio.get_running_loop().create_task(quietly())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: work.close())  # a task that is cancelled before its start never awaits it
+        task.add_done_callback(lambda _: work.close())  # a task cancelled before it starts never awaits the coroutine
         return task

@@ -1,4 +1,8 @@
-"""The listening side: checks who calls, and what and how much is sent."""
+"""The mesh's HTTP server: authenticates clients, enforces size and rate limits, and decodes messages.
+
+Large request bodies are spooled to files. A message can be as large as a model, and all peers may send one at once,
+which could exceed the node's memory. The kernel caches a file's pages only while memory is available.
+"""
 
 import asyncio
 import contextlib
@@ -25,42 +29,36 @@ from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import LANE
 from appliance.protocol.messages import MeshMessage, decode_mesh
 
-# Where a message's bytes are kept while they arrive: in memory, or in a file if the message is long.
-#
-# A message may be as large as a model, and each peer may be sending one: together they would take more memory than the
-# node has. The system keeps a file's bytes in memory as long as there is room, and no longer.
-
-
 LONG_BYTES = 16 * 1024 * 1024
-"""From this length on, a message goes into a file."""
+"""Messages of at least this size are spooled to a file."""
 
 
 class BodyFile(Protocol):
-    """A private file that is deleted when nobody holds it any more."""
+    """A private temporary file that is deleted once it is unreferenced."""
 
     def write(self, part: bytes) -> None:
-        """Append. Blocks; raises StateError."""
+        """Append a chunk. Blocks; raises StateError."""
 
     def content(self) -> memoryview:
-        """Return all that was written, mapped into memory. Raises StateError."""
+        """Return a memory-mapped view of the content. Raises StateError."""
 
 
 Spool = Callable[[], BodyFile]
-"""Makes a file. Blocks; raises StateError."""
+"""Creates a ``BodyFile``. Blocks; raises StateError."""
 
 
 class Body:
-    """The bytes of one message, whose length is known from the beginning."""
+    """The buffer for a request body of known length, in memory or in a file."""
 
     def __init__(self, length: int, spool: Spool | None) -> None:
-        """``spool``: None to keep messages of any length in memory."""
+        """If ``spool`` is None, the body stays in memory regardless of its length."""
         self._spool = spool if length >= LONG_BYTES else None
         self._file: BodyFile | None = None
         self._memory = memoryview(bytearray(length if self._spool is None else 0))
         self._filled = 0
 
     async def write(self, part: bytes) -> None:
-        """Append the next bytes. Raises StateError."""
+        """Append a chunk. Raises StateError."""
         if self._spool is None:
             self._memory[self._filled : self._filled + len(part)] = part
             self._filled += len(part)
@@ -70,28 +68,28 @@ class Body:
         await asyncio.to_thread(self._file.write, part)
 
     def content(self) -> memoryview:
-        """Return the message, all of which was written. Raises StateError."""
+        """Return the body, which must be complete. Raises StateError."""
         return self._memory if self._file is None else self._file.content()
 
 
 _log = logging.getLogger(__name__)
 _CONNECTIONS_PER_MEMBER = 4
-"""A member has one, and for a moment two when it starts anew. A member that has more loses its oldest."""
+"""A member normally has one, and briefly two when it restarts. Above the limit, its oldest is closed."""
 _STOP_S = 1.0
 _LINGER_S = 1.0
 
 OnMessage = Callable[[NodeName, MeshMessage], None]
 Wants = Callable[[NodeName, MessageHeaders], str | None]
-"""Takes each message's label. Returns None to take the message, else why it is of no use, for the log at level debug.
-The body is then read and thrown away, and the sender gets the same answer as if it had been taken: an early answer
-would cost the connection, and would show on the network whom an envelope is for. It may raise RemoteError, which
-refuses the message.
+"""Filters a message by its sender and headers. Returns None to accept it, or a reason for the debug log to ignore it.
+
+An ignored message is still read in full, and gets the same response as an accepted one: an early response would cost
+the connection, and would reveal an envelope's recipient to a network observer. Raising RemoteError rejects the message.
 """
 
 
-class _Refusal(Exception):  # noqa: N818 - an answer, not an error
+class _Refusal(Exception):  # noqa: N818 - an HTTP response, not an error
     def __init__(self, status: int, reason: str, at_fault: str = "") -> None:
-        """``at_fault``: the node at fault, if not the caller."""
+        """``at_fault`` names the node to blame, if it is not the client."""
         super().__init__(reason)
         self.status = status
         self.reason = reason
@@ -99,22 +97,22 @@ class _Refusal(Exception):  # noqa: N818 - an answer, not an error
 
 
 class Server:
-    """Takes messages from members, on TLS connections that prove the sender's name.
+    """Receives messages from members over mutually authenticated TLS connections.
 
-    What a caller can cost is bounded: connections that have proven nothing (``TlsAcceptor``), connections and bytes on their
-    way for each member, and the rates of each member (``rates``).
+    The resources that clients can consume are bounded: unauthenticated connections (``TlsAcceptor``), each member's
+    connections and in-flight bytes, and each member's message and byte rates (``PeerQuota``).
 
     Args:
-        members: the names that may send.
-        max_message_bytes: a longer message is refused by its declared length, before it is read.
-        on_message: called on the event loop, in the order in which messages arrive from one peer. It may raise
-            RemoteError, which refuses the message.
-        wants: see ``Wants``; None takes all.
-        spool: for long messages; None keeps them in memory too.
+        members: the nodes that may send.
+        max_message_bytes: a message with a larger declared length is rejected before it is read.
+        on_message: called on the event loop, in arrival order for each peer. It may raise RemoteError to reject the
+            message.
+        wants: see ``MessageFilter``. None accepts all messages.
+        spool: creates files for large messages. None keeps them in memory.
 
     Attributes:
-        serials: of the certificate with which each member called last.
-        held_back: for each member, how many of its messages had to wait, or were refused, for their number or size.
+        serials: the serial number of the certificate that each member last connected with.
+        throttled: the number of messages per member that were delayed or rejected by the rate limit.
     """
 
     def __init__(
@@ -143,18 +141,18 @@ class Server:
         self.held_back: Counter[NodeName] = Counter()
         self.serials: dict[NodeName, int] = {}
 
-    # --- its life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def start(
         self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, lanes: StreamManager | None = None
     ) -> None:
-        """Listen. ``lanes`` take the connections that are not HTTP.
+        """Start listening. Connections that are not HTTP are passed to ``streams``.
 
         Raises:
-            OperatorError: the port is in use, or the address is not this machine's.
+            OperatorError: the port is in use or privileged, or the address is not local to this machine.
         """
         self._lanes = lanes
-        # A caller that hangs up ends its handler, too: else handlers that wait for their turn would pile up.
+        # Cancel a handler when its client disconnects; otherwise throttled handlers would pile up.
         self._http = http = web.Server(self._answer, handler_cancellation=True)
 
         def make(channel: socket.socket, source: str) -> Connection:
@@ -167,18 +165,18 @@ class Server:
             raise OperatorError(_listen_problem(error, node, host, port)) from None
 
     def set_tls(self, tls: ssl.SSLContext) -> None:
-        """Use these settings for each new connection."""
+        """Use this TLS context for new connections."""
         if self._door is not None:
             self._door.tls = tls
 
     def drop(self, serials: Collection[int]) -> None:
-        """End the connections that were made with these certificates."""
+        """Abort the connections that authenticated with these certificates."""
         for connection in list(self._connections):
             if connection.serial in serials:
                 connection.drop()
 
     def set_members(self, members: Collection[NodeName]) -> None:
-        """Take messages from these from now on, and from nobody else."""
+        """Replace the set of nodes from which messages are accepted."""
         if len(members) != len(self._members):
             self._allowances.clear()  # the limits have changed
             if self._door is not None:
@@ -186,7 +184,7 @@ class Server:
         self._members = frozenset(members)
 
     async def stop(self) -> None:
-        """Stop listening; handlers that still run get a second."""
+        """Stop listening, and give running handlers a second to finish."""
         if self._door is not None:
             await self._door.close()
         if self._http is not None:
@@ -198,18 +196,18 @@ class Server:
     # --- connections -------------------------------------------------------------------------------------------------
 
     def proven(self, connection: Connection) -> None:
-        """Count a connection for the member whose certificate it showed; a stranger's stays unproven."""
+        """Count a connection towards its member's limit. A non-member's connection stays unauthenticated."""
         peer = self._member_of(connection)
         if peer is None or self._door is None:
             return
         self._door.release(connection)
         self.serials[peer] = connection.serial
         for oldest in self._connections.enter(connection, peer):
-            self._complaints.say(peer, "has too many connections; the oldest is closed")
+            self._complaints.say(peer, "has too many connections; closing the oldest")
             oldest.drop()
 
     def turns(self, connection: Connection, transport: asyncio.Transport, kind: str) -> None:
-        """Hand a connection over to the lanes, or to their ``Ways``."""
+        """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
         self.lost(connection)
         peer = self._member_of(connection)
         if self._lanes is None:
@@ -225,18 +223,18 @@ class Server:
             transport.abort()
 
     def serve(self, held: BufferedConnection, through: NodeName) -> None:
-        """Answer on a connection that this node has opened itself, or that a third member passes on."""
+        """Serve requests on a reverse connection that this node dialed, or on a relayed one."""
         if self._http is not None:
-            held.hand_over(Connection(self._http, None, through or "dialled from here", self, through))
+            held.hand_over(Connection(self._http, None, through or "reverse connection", self, through))
 
     def lost(self, connection: Connection) -> None:
-        """Forget a connection that has ended."""
+        """Stop tracking a connection."""
         self._connections.leave(connection)
         if self._door is not None:
             self._door.release(connection)
 
     def at_fault(self, connection: Connection, reason: str) -> None:
-        """Say what a caller did wrong."""
+        """Log a client's malformed request."""
         peer = self._member_of(connection)
         if peer is None:
             self._complaints.say(STRANGERS, reason, connection.source)
@@ -244,11 +242,11 @@ class Server:
             self._complaints.say(peer, reason)
 
     def has_bug(self, error: BaseException) -> None:
-        """Say that a request met a fault of ours."""
+        """Log an unexpected exception in a request handler."""
         self._complaints.bug(error)
 
     def _member_of(self, connection: Connection) -> NodeName | None:
-        """Return the member whose certificate this connection showed; None for a stranger."""
+        """Return the member that this connection authenticated as, or None for a non-member."""
         return next((name for name in connection.names if name in self._members), None)
 
     # --- messages ----------------------------------------------------------------------------------------------------
@@ -256,21 +254,21 @@ class Server:
     async def _answer(self, request: web.BaseRequest) -> web.Response:
         connection = request.protocol
         if not isinstance(connection, Connection):
-            raise TypeError("the HTTP server serves connections that the door took in, and no others")
+            raise TypeError("the HTTP server only serves instances of Connection")
         peer = self._member_of(connection)
         try:
             if peer is None:
                 raise _Refusal(403, "is not a member of this cluster")
             await self._take(request, connection, peer)
         except _Refusal as refusal:
-            caller = peer or ", ".join(connection.names) or "a nameless caller"
+            caller = peer or ", ".join(connection.names) or "an unnamed client"
             self._complaints.say(refusal.at_fault or caller, refusal.reason)
             return await self._refuse(request, peer or STRANGERS, refusal.status)
         except RemoteError as error:
             self._complaints.say(peer or STRANGERS, error.reason)
             return await self._refuse(request, peer or STRANGERS, 400)
         except (ConnectionError, web.RequestPayloadError):
-            # The caller ended in the middle of its message. If it still runs, it sends it again, on a new connection.
+            # The client disconnected mid-message. If it is still running, it resends on a new connection.
             return web.Response(status=400)
         return web.Response(status=204)
 
@@ -278,12 +276,12 @@ class Server:
         length = request.content_length
         await self._wait_for_turn(peer, length or 0)
         if request.path != MESSAGES_PATH or request.method != "POST":
-            raise _Refusal(404, "asked for what is not there")
+            raise _Refusal(404, "requested an unknown path or method")
         if length is None or length > self._max_message_bytes:
             limit = self._max_message_bytes
-            raise _Refusal(413, f"sent a message that is longer than {limit} bytes, or of no stated length")
-        # A connection has one message on its way. Another one of this member that still waits for the rest of its
-        # message was given up, or is one too many.
+            raise _Refusal(413, f"sent a message larger than {limit} bytes, or without a Content-Length")
+        # A connection has one message in flight. If the member's other partial messages exceed its budget, they were
+        # either abandoned or are excessive.
         for oldest in self._bodies.enter(connection, peer, length):
             oldest.drop()
         try:
@@ -299,7 +297,7 @@ class Server:
             self._on_message(peer, message)
 
     async def _wait_for_turn(self, peer: NodeName, length: int) -> None:
-        """Count a message, and read nothing more of this peer until it is within its rate again."""
+        """Charge a message to the peer's quota, and delay reading until the peer is within its rate limit."""
         now = self._clock()
         allowance = self._allowance(peer, now)
         wait_s = 0.0
@@ -307,19 +305,19 @@ class Server:
             wait_s = allowance.spend(min(length, self._max_message_bytes), now)
         if allowance.refused_s(now):
             self.held_back[peer] += 1
-            raise _Refusal(429, f"goes on sending more than its share: it is refused for {REFUSED_S:g} s")
+            raise _Refusal(429, f"keeps exceeding its rate limit; rejecting its requests for {REFUSED_S:g} s")
         if wait_s > 0:
             self.held_back[peer] += 1
-            self._complaints.say(peer, "sends more than its share: it has to wait")
+            self._complaints.say(peer, "exceeds its rate limit; delaying its requests")
             await asyncio.sleep(wait_s)
 
     async def _read(self, request: web.BaseRequest, peer: NodeName, length: int) -> MeshMessage | None:
-        """Read a message of a declared length; None if it is of no use, by its label. Raises StateError."""
+        """Read and decode a message. Return None if the filter ignores it based on its headers. Raises StateError."""
         label = read_label(request.headers)
         if length > SHORT_MESSAGE_BYTES and label.type not in LONG_TYPES:
-            raise RemoteError("sent a message that is longer than its type can be")
+            raise RemoteError("sent a message that is too large for its type")
         if self._wants is not None and (reason := self._wants(peer, label)) is not None:
-            _log.debug("mesh: a %s from %s is of no use: %s", label.type, peer, reason)
+            _log.debug("mesh: ignoring a %s from %s: %s", label.type, peer, reason)
             while await request.content.readany():
                 pass
             return None
@@ -328,14 +326,14 @@ class Server:
             await body.write(part)
         message = decode_mesh(body.content())
         if label_of(message) != label:
-            raise RemoteError("sent a message whose HTTP headers say another thing than the message")
+            raise RemoteError("sent a message that does not match its HTTP headers")
         return message
 
     async def _refuse(self, request: web.BaseRequest, peer: str, status: int) -> web.Response:
-        """Answer a refused message. For a second, the rest of it is read at the sender's rate, and thrown away.
+        """Respond to a rejected message, after discarding its remainder for up to a second at the sender's rate limit.
 
-        A connection that is closed with bytes unread breaks, and the sender would not see the answer. A member that
-        sent a whole bad message keeps its connection: a new one would cost both sides more.
+        Closing a connection with unread bytes resets it, so the sender would miss the response. A member that sent a
+        complete but invalid message keeps its connection, because reconnecting would cost both sides more.
         """
         response = web.Response(status=status)
         if status == web.HTTPTooManyRequests.status_code:

@@ -1,4 +1,7 @@
-"""One lane: short messages both ways, on one TLS connection that either side may have opened."""
+"""A consensus stream: short framed messages in both directions on one TLS connection, which either side may open.
+
+A frame consists of its length (4 bytes), its kind (1 byte) and its payload.
+"""
 
 import asyncio
 import contextlib
@@ -14,37 +17,34 @@ from msgspec import Meta, Struct
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 
-# Short messages on a lane: each is a frame of its length (4 bytes), its kind (1 byte) and its content. Pure.
-
-
 FRAME_BYTES = 1024 * 1024
-"""Kind and content of a frame, at most."""
+"""The maximum size of a frame's kind and payload together."""
 
 _LENGTH = struct.Struct(">I")
 
 
 class FrameKind(enum.IntEnum):
-    """What a frame is. A node of a later version may send other kinds: they are ignored."""
+    """The type of a frame. Unknown kinds, which a later version may send, are ignored."""
 
     CONSENSUS = 0
     CALL = 1
-    """Dial me, and bring this ticket (``ways``)."""
+    """Asks the receiver to dial the sender and present a ticket (see ``relay``)."""
     ALIVE = 2
-    """Keeps firewalls from forgetting the lane. Its content names the peers that dial the sender."""
+    """Keeps firewall state alive. The payload lists the peers that dial the sender."""
     HELLO = 3
-    """The first frame of each side."""
+    """The first frame from each side."""
     TWICE = 4
-    """The sender hears its peer from two processes."""
+    """Reports that the sender sees two processes with the receiver's identity."""
 
 
 class Hello(Struct, frozen=True, array_like=True):
-    """Who the sender is. A later version may add fields at the end.
+    """The payload of a ``HELLO`` frame. A later version may append fields.
 
     Attributes:
-        protocol: ``PROTOCOL`` of the sender.
-        start: random; another one after each start of the sender.
-        slot: which of the two lanes of the pair this is.
-        cluster: its name, as the sender's configuration has it.
+        protocol: the sender's protocol version.
+        start: the sender's boot ID, chosen at random on each start.
+        slot: the index of this stream among the two between the nodes.
+        cluster: the cluster name in the sender's configuration.
     """
 
     protocol: Annotated[int, Meta(ge=0, lt=2**31)]
@@ -59,44 +59,44 @@ _names = msgspec.msgpack.Decoder(Annotated[frozenset[NodeName], Meta(max_length=
 
 
 def frame(kind: FrameKind, content: bytes = b"") -> bytes:
-    """Return a frame's bytes. Raises ValueError if the content is too long."""
+    """Encode a frame. Raises ValueError if the payload is too large."""
     if len(content) >= FRAME_BYTES:
         raise ValueError(f"a frame has at most {FRAME_BYTES} bytes")
     return b"%b%c%b" % (_LENGTH.pack(len(content) + 1), kind, content)
 
 
 def read_hello(content: bytes) -> Hello:
-    """Parse a ``HELLO``. Raises RemoteError if the content is not a valid one."""
+    """Decode a ``HELLO`` payload. Raises RemoteError if it is malformed."""
     try:
         return _hello.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("begins a connection for consensus with something else than its protocol") from None
+        raise RemoteError("opened a consensus stream without a valid HELLO frame") from None
 
 
 def read_names(content: bytes) -> frozenset[NodeName]:
-    """Parse the names in an ``ALIVE``. Raises RemoteError if the content is not a valid list."""
+    """Decode the node names in a ``KEEPALIVE`` payload. Raises RemoteError if it is malformed."""
     try:
         return _names.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("says who dials it in a way that can't be read") from None
+        raise RemoteError("sent a malformed keepalive frame") from None
 
 
 class FrameReader:
-    """Takes bytes as they come, and gives whole frames."""
+    """Reassembles frames from a byte stream."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield kind and content of each frame that is whole now. Raises RemoteError on an invalid one."""
+        """Yield the kind and payload of each frame that is now complete. Raises RemoteError on an invalid frame."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer)
             if not 0 < length <= FRAME_BYTES:
                 if buffer.startswith(b"HTTP"):
-                    raise RemoteError("answers as version 0.1 does, which this version does not hear: upgrade it")
-                raise RemoteError("sent a message for consensus that is empty or too long")
+                    raise RemoteError("appears to run version 0.1, which is incompatible with this one: upgrade it")
+                raise RemoteError("sent a consensus frame that is empty or too large")
             end = _LENGTH.size + length
             if len(buffer) < end:
                 return
@@ -106,9 +106,9 @@ class FrameReader:
 
 
 UNSENT_BYTES = 64 * 1024
-"""With more than this unsent, further frames are dropped: Raft repeats everything, and late frames are of no use."""
+"""Frames are dropped while more than this is buffered: Raft retransmits everything, and late frames are useless."""
 UNHEARD_S = 3
-"""Data that nobody acknowledges for so long ends the connection; TCP by itself would try for a quarter of an hour."""
+"""The connection is closed if data stays unacknowledged for this long. By default TCP retries for about 15 minutes."""
 ALIVE_EVERY_S = 2.5
 SILENT_S = 10.0
 OLDEST_S = 7200.0
@@ -116,41 +116,41 @@ GREETED_WITHIN_S = 5.0
 
 _OPTIONS = (
     (18, 1000 * UNHEARD_S),  # TCP_USER_TIMEOUT
-    (16, 1),  # TCP_THIN_LINEAR_TIMEOUTS: a lost heartbeat is sent again every 0.2 s, and not after 0.2, 0.4, 0.8 s
+    (16, 1),  # TCP_THIN_LINEAR_TIMEOUTS: retransmit a lost heartbeat every 0.2 s instead of after 0.2, 0.4, 0.8 s
     (25, 16 * 1024),  # TCP_NOTSENT_LOWAT
 )
-"""Linux's numbers: Python names only the first."""
+"""Linux socket options by number, because Python does not have constants for all of them."""
 
 
 class StreamOwner(Protocol):
-    """The owner of the lanes to one peer."""
+    """The owner of the streams to one peer."""
 
     def heard(self, lane: "ConsensusStream", kind: int, content: bytes) -> None:
-        """A frame came. Raises RemoteError if it ends the lane."""
+        """Handle a frame. Raises RemoteError to close the stream."""
 
     def pace(self, size: int, frames: int) -> float:
-        """Return for how many seconds nothing more is read of this peer. Raises RemoteError if it floods this node."""
+        """Return the seconds for which to pause reading from the peer. Raises RemoteError if it is flooding."""
 
     def hello(self, slot: int) -> bytes:
-        """Return what a ``HELLO`` says."""
+        """Return the payload of a ``HELLO`` frame."""
 
     def alive(self) -> bytes:
-        """Return what an ``ALIVE`` says."""
+        """Return the payload of a ``KEEPALIVE`` frame."""
 
     def lost(self, lane: "ConsensusStream", reason: BaseException | None) -> None:
-        """A lane has ended."""
+        """Handle the close of a stream."""
 
 
 class ConsensusStream(asyncio.Protocol):
-    """This node's end of a lane.
+    """The local end of a consensus stream.
 
     Attributes:
-        opened_here: this node has opened the connection.
-        through: the member that passes it on; empty if the connection is direct.
-        slot: which of the two lanes of its pair it is; None until the peer, who opened it, has said so.
-        serial: of the certificate that the peer showed.
-        made_at: when it began, on the loop's clock.
-        greeting: done when the peer has said who it is; the result is the error that ended the lane before, or None.
+        is_outbound: whether this node opened the connection.
+        via: the relay node; empty for a direct connection.
+        slot: the index among the two streams to the peer. For an inbound stream, None until the peer's ``HELLO``.
+        serial: the serial number of the peer's certificate.
+        created_at: the creation time, on the event loop's clock.
+        handshake: resolves to None when the peer's ``HELLO`` arrives, or to the error that closed the stream before.
     """
 
     def __init__(self, keeper: StreamOwner, *, slot: int | None = None, through: NodeName = "") -> None:
@@ -167,7 +167,7 @@ class ConsensusStream(asyncio.Protocol):
         self._beat: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The peer has proven its name (asyncio.Protocol)."""
+        """Start the stream on an authenticated connection (asyncio.Protocol)."""
         self._transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
         channel = transport.get_extra_info("socket")
         for number, value in _OPTIONS if channel is not None else ():
@@ -179,7 +179,7 @@ class ConsensusStream(asyncio.Protocol):
             self.send(FrameKind.HELLO, self._keeper.hello(self.slot))
 
     def data_received(self, data: bytes) -> None:
-        """Hand on each whole frame (asyncio.Protocol)."""
+        """Pass each complete frame to the owner (asyncio.Protocol)."""
         self._heard_at = self._loop.time()
         count = 0
         try:
@@ -191,7 +191,7 @@ class ConsensusStream(asyncio.Protocol):
             self.end(error)
             return
         if wait_s > 0 and self._transport is not None and not self._transport.is_closing():
-            self._heard_at += wait_s  # while this node does not read, it can't tell whether the peer is silent
+            self._heard_at += wait_s  # time spent with reading paused must not count as the peer's silence
             self._transport.pause_reading()
             self._loop.call_later(wait_s, self._read_on)
 
@@ -201,23 +201,23 @@ class ConsensusStream(asyncio.Protocol):
             self._transport.resume_reading()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """The connection has ended (asyncio.Protocol)."""
+        """Close the stream (asyncio.Protocol)."""
         self.end(exc)
 
     def send(self, kind: FrameKind, content: bytes = b"") -> None:
-        """Send a frame, or drop it if the network does not keep up."""
+        """Send a frame, or drop it if the write buffer is full."""
         if self._transport is not None and self._transport.get_write_buffer_size() <= UNSENT_BYTES:
             self._transport.write(frame(kind, content))
 
     def end(self, reason: BaseException | None = None) -> None:
-        """End the lane at once, and tell its keeper once."""
+        """Abort the stream immediately, and notify its owner at most once."""
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
             if self._beat is not None:
                 self._beat.cancel()
             if not self.greeting.done():
-                self.greeting.set_result(reason or ConnectionResetError("it hung up"))
+                self.greeting.set_result(reason or ConnectionResetError("closed by the peer"))
             self._keeper.lost(self, reason)
 
     def _stay_alive(self) -> None:

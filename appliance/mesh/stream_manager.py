@@ -1,4 +1,4 @@
-"""The lanes of this node: two to each peer, for the short messages of consensus."""
+"""The transport for consensus messages: two streams to each peer."""
 
 import asyncio
 import secrets
@@ -19,10 +19,10 @@ _Tell = Callable[[NodeName], None]
 
 
 class StreamManager:
-    """Keeps two lanes to each peer. Its methods run on the event loop.
+    """Maintains two consensus streams to each peer. All methods must run on the event loop.
 
     Args:
-        serve: takes a connection on which a peer will send the requests.
+        serve: serves a reverse or relayed connection on which a peer sends requests.
     """
 
     def __init__(self, node: NodeName, cluster: str, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
@@ -40,13 +40,13 @@ class StreamManager:
         self._parted: _Tell = lambda _: None
 
     def attach(self, heard: _Heard, met: _Tell, parted: _Tell) -> None:
-        """Tell consensus what comes (``heard``), and when the first lane to a peer begins and the last one ends."""
+        """Register callbacks for a received message, a peer's first stream opening, and its last stream closing."""
         self._heard, self._met, self._parted = heard, met, parted
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
-        """Keep lanes to each of these from now on, and to nobody else."""
+        """Update the membership: maintain streams to exactly these nodes."""
         for peer, pair in list(self._pairs.items()):
-            if members.get(peer) != self._members[peer]:  # it left, or came back elsewhere
+            if members.get(peer) != self._members[peer]:  # removed, or its address has changed
                 del self._pairs[peer]
                 self._close(pair)
         self._members = dict(members)
@@ -59,24 +59,24 @@ class StreamManager:
         task.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
-        """End all lanes."""
+        """Close all streams and relayed connections."""
         self.set_members({})
         await asyncio.gather(*self._closing)
         await self.ways.close()
 
     def prove(self, revoked: Collection[int]) -> None:
-        """Certificates have changed: end the lanes to peers that showed a revoked one, and open the others anew."""
+        """Handle a certificate change: abort streams with a revoked certificate, and reopen this node's other ones."""
         for pair in self._pairs.values():
             pair.cut(frozenset(revoked))
             pair.renew()
 
     def send(self, peer: NodeName, content: bytes) -> None:
-        """Send to consensus on a peer. It may be lost, come late, and come twice."""
+        """Send a consensus message to a peer. It may be lost, delayed or duplicated."""
         if peer in self._pairs:
             self._pairs[peer].send(FrameKind.CONSENSUS, content)
 
     def accept(self, names: Collection[str], transport: asyncio.Transport, through: NodeName = "") -> None:
-        """Somebody with a certificate of the authority has opened a lane."""
+        """Accept an inbound stream from a client with a certificate from the CA, or abort it if it is not a peer."""
         peer = next((name for name in names if name in self._pairs), None)
         lane = None if peer is None else self._pairs[peer].accept(through)
         if lane is None:
@@ -92,40 +92,40 @@ class StreamManager:
             raise ConnectionRefusedError
         pair.call(content)
 
-    # --- what can be asked -------------------------------------------------------------------------------------------
+    # --- state -------------------------------------------------------------------------------------------------------
 
     def is_closed(self, peer: NodeName) -> bool:
-        """Whether a peer takes no connection from here, and is reached otherwise."""
+        """Return whether a peer can't be dialed from here, but is connected by another route."""
         pair = self._pairs.get(peer)
         return pair is not None and bool(pair.problem and pair.lanes)
 
     def place(self, peer: NodeName) -> Member:
-        """Return where a member is reached. Raises ConnectionAbortedError if it has just left."""
+        """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
         if peer not in self._members:
-            raise ConnectionAbortedError("it is no member any more")
+            raise ConnectionAbortedError("it is no longer a member")
         return self._members[peer]
 
     @property
     def ways_by_peer(self) -> dict[NodeName, str]:
-        """How each peer is reached, or why it is not."""
+        """The route to each peer, or the reason why there is none."""
         return {peer: pair.way for peer, pair in self._pairs.items()}
 
     @property
     def protocols(self) -> dict[NodeName, int]:
-        """The protocol number that each peer has told last, be it up or down."""
+        """The protocol version that each peer last announced, whether or not it is connected."""
         found = {peer: pair.protocol for peer, pair in self._pairs.items()}
         return {peer: protocol for peer, protocol in found.items() if protocol is not None}
 
     @property
     def twins(self) -> Collection[NodeName]:
-        """The nodes that run twice, this one included: somebody copied their folders."""
+        """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
         found = {peer for peer, pair in self._pairs.items() if pair.runs_twice}
         return found | {self._node} if any(pair.hears_twins for pair in self._pairs.values()) else found
 
-    # --- Owner -------------------------------------------------------------------------------------------------------
+    # --- PeerStreamsHost ---------------------------------------------------------------------------------------------
 
     def dialled_by(self) -> frozenset[NodeName]:
-        """Return the peers that dial this node. It can pass bytes on to them, even if they take no connections."""
+        """Return the peers that dial this node. It can relay to them even if they are outbound-only."""
         return frozenset(peer for peer, pair in self._pairs.items() if pair.dials_us)
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
@@ -135,34 +135,34 @@ class StreamManager:
         return sorted(found, key=lambda third: zlib.crc32(f"{third} {first} {second}".encode()))
 
     async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
-        """Open a lane."""
+        """Open a direct stream."""
         await self._dialler.dial(peer, self.place(peer), LANE, lane)
 
     async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
-        """Open a lane through a third member."""
+        """Open a stream through a relay node."""
         (await self.ways.through(lane.through, peer, LANE)).hand_over(lane)
 
     def explain(self, peer: NodeName, error: BaseException) -> str:
-        """Say in words why a peer was not reached."""
+        """Describe a connection failure for the operator."""
         member = self._members.get(peer)
-        return "it is no member any more" if member is None else reason_of(error, peer, member.host)
+        return "it is no longer a member" if member is None else reason_of(error, peer, member.host)
 
     def met(self, peer: NodeName) -> None:
-        """There is a lane to a peer again."""
+        """Notify consensus that the first stream to a peer has opened."""
         self._met(peer)
 
     def parted(self, peer: NodeName) -> None:
-        """The last lane to a peer has ended."""
+        """Notify consensus that the last stream to a peer has closed."""
         self._parted(peer)
 
     def heard(self, peer: NodeName, content: bytes) -> None:
-        """A peer has sent this to consensus."""
+        """Pass a peer's message to consensus."""
         self._heard(peer, content)
 
     def called(self, peer: NodeName, content: bytes) -> None:
-        """A peer asks to be dialled."""
+        """Pass a peer's dial-back request to the relay."""
         self.ways.called(peer, content)
 
     def at_fault(self, peer: NodeName, reason: str) -> None:
-        """A peer broke the protocol."""
+        """Log a protocol violation by a peer."""
         self._complaints.say(peer, reason)

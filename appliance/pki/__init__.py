@@ -1,1 +1,1 @@
-"""Who is who: the cluster's own certificate authority, a node's identity, and what a leader signs with it."""
+"""The cluster's PKI: its private CA, node identities, revocation, and signatures made with node keys."""

@@ -1,8 +1,8 @@
-"""The cluster's certificate authority: an ECDSA P-256 key and an X.509 certificate that signs the nodes'.
+"""The cluster's certificate authority (CA): an ECDSA P-256 key and an X.509 certificate, for issuing node certificates.
 
-Lifetimes: the authority 10 years; a node 825 days, long enough that nobody is surprised within a project, short enough
-that renewing is practised before those who know how have left. Certificates begin an hour ago, so that a node whose
-clock is behind accepts them.
+The CA is valid for 10 years. A node certificate is valid for 825 days: long enough not to expire unexpectedly during a
+project, and short enough that renewal is practised before the staff who know how have left. Certificates are backdated
+by an hour, so that a node with a slow clock accepts them.
 """
 
 import contextlib
@@ -26,27 +26,27 @@ _CLOCK_SKEW = timedelta(hours=1)
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
-    """Return a fresh private key for a node or an authority."""
+    """Generate a P-256 private key for a node or a CA."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return a private key as PEM, PKCS #8, not encrypted: the caller must protect it with the file's mode."""
+    """Encode a private key as unencrypted PKCS #8 PEM. The caller must protect it with file permissions."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
 def certificate_pem(certificate: x509.Certificate) -> bytes:
-    """Return a certificate as PEM."""
+    """Encode a certificate as PEM."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
 def request_pem(node: NodeName, key: ec.EllipticCurvePrivateKey) -> bytes:
-    """Return a certificate signing request (PEM) for a node; the key itself stays where it is.
+    """Return a certificate signing request (CSR) for a node, as PEM. It does not contain the private key.
 
     Raises:
-        OperatorError: the name can't be a node's.
+        OperatorError: the node name is invalid.
     """
     _check_name(node)
     names = x509.SubjectAlternativeName([x509.DNSName(node)])
@@ -63,7 +63,7 @@ class Authority:
 
     @classmethod
     def create(cls, cluster: str, *, now: datetime | None = None) -> "Authority":
-        """Make a new authority for a cluster."""
+        """Create a new CA for a cluster."""
         key = new_key()
         subject = x509.Name(
             [
@@ -72,38 +72,38 @@ class Authority:
             ]
         )
         builder = _begin(subject, key.public_key(), AUTHORITY_LIFETIME, now).issuer_name(subject)
-        # path_length 0: what this authority signs can't sign certificates in its turn.
+        # path_length=0 rules out intermediate CAs.
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         builder = builder.add_extension(_usage(signs_certificates=True), critical=True)
         return cls(key, builder.sign(key, SHA256()))
 
     @classmethod
     def parse(cls, key: bytes, certificate: bytes) -> "Authority":
-        """Read an authority from its two PEM files.
+        """Load a CA from its PEM-encoded key and certificate.
 
         Raises:
-            OperatorError: they are not a P-256 key and its certificate.
+            OperatorError: they are not an elliptic-curve key and the matching certificate.
         """
         try:
             parsed_key = serialization.load_pem_private_key(key, None)
             parsed = x509.load_pem_x509_certificate(certificate)
             public_key = parsed.public_key()
         except MALFORMED:
-            raise OperatorError("the authority's key or certificate is not valid PEM") from None
+            raise OperatorError("the CA key or certificate is not valid PEM") from None
         if not isinstance(parsed_key, ec.EllipticCurvePrivateKey) or parsed_key.public_key() != public_key:
-            raise OperatorError("the authority's key does not belong to its certificate")
+            raise OperatorError("the CA key does not match the CA certificate")
         return cls(parsed_key, parsed)
 
     def issue(
         self, node: NodeName, key: ec.EllipticCurvePublicKey, *, host: str = "", now: datetime | None = None
     ) -> x509.Certificate:
-        """Issue a node's certificate.
+        """Issue a node certificate.
 
-        Its one DNS name is the node's name, which is its identity in the mesh; a host that is an IP address is added
-        as one, for tools that want it. A host name is not: a second DNS name would be a second identity.
+        Its only DNS name is the node name, which is the node's identity in the mesh. If ``host`` is an IP address, it
+        is added as an IP SAN for tools that expect one. A host name is not added: it would be a second identity.
 
         Raises:
-            OperatorError: the name can't be a node's.
+            OperatorError: the node name is invalid.
         """
         _check_name(node)
         names: list[x509.GeneralName] = [x509.DNSName(node)]
@@ -120,10 +120,10 @@ class Authority:
         return builder.add_extension(issuer, critical=False).sign(self.key, SHA256())
 
     def issue_from_request(self, request: bytes, *, host: str = "", now: datetime | None = None) -> x509.Certificate:
-        """Issue the certificate that a request (PEM) asks for; only its name and its key are taken from it.
+        """Issue a certificate for a CSR (PEM). Only the name and the public key are taken from the CSR.
 
         Raises:
-            OperatorError: it is not a valid request of a node with a P-256 key.
+            OperatorError: it is not a valid CSR for one node with a P-256 key.
         """
         try:
             parsed = x509.load_pem_x509_csr(request)
@@ -133,9 +133,9 @@ class Authority:
         except MALFORMED:
             raise OperatorError("the request is not a certificate signing request that names a node") from None
         if not sound or len(dns) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
-            raise OperatorError("the request must carry one node name and be signed by its own P-256 key")
+            raise OperatorError("the request must contain one node name and be signed with its own P-256 key")
         if not isinstance(key.curve, ec.SECP256R1):
-            raise OperatorError(f"the request's key must be on the curve P-256, and is on {key.curve.name}")
+            raise OperatorError(f"the request's key must use the curve P-256, not {key.curve.name}")
         return self.issue(dns[0], key, host=host, now=now)
 
 

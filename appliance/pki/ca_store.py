@@ -1,8 +1,8 @@
-"""The authority's folder: its key and certificate, every certificate that it issued, and what it revoked.
+"""The CA's directory: its key and certificate, every certificate that it has issued, and its CRL.
 
 ca.pem, ca.key
 issued/NAME-SERIAL.pem     serial number in hex
-revoked.pem                the newest revocation list, once something is revoked
+revoked.pem                the latest CRL; absent until the first revocation
 """
 
 from dataclasses import dataclass
@@ -25,34 +25,34 @@ _PUBLIC = 0o644
 
 @dataclass(frozen=True)
 class CaStore:
-    """An authority, and what it has done so far."""
+    """A CA with its record of issued and revoked certificates."""
 
     folder: Path
     authority: Authority
 
     @classmethod
     def open(cls, folder: Path) -> "CaStore":
-        """Read an authority's folder. Raises OperatorError."""
+        """Load a CA directory. Raises OperatorError."""
         return cls(folder, Authority.parse(read_guarded(folder / "ca.key"), read_file(folder / "ca.pem")))
 
     @property
     def revoked(self) -> RevocationList:
-        """What is revoked so far. Raises OperatorError if the file is damaged."""
+        """The current CRL. Raises OperatorError if the file is corrupt."""
         trust, path = TrustStore.read(self.folder / "ca.pem"), self.folder / "revoked.pem"
         if not path.exists():
             return trust.lists[0]
         try:
             return trust.newer(read_file(path)).lists[0]
         except RemoteError as error:
-            raise OperatorError(f"{path}: {error.reason}; put the newest list in place, a node has it") from None
+            raise OperatorError(f"{path}: {error.reason}; restore the latest CRL from a node") from None
 
     def issued(self) -> list[x509.Certificate]:
-        """Return every certificate that was issued, by name and then by age."""
+        """Return all issued certificates, sorted by node name and then oldest first."""
         found = [read_certificate(path) for path in (self.folder / "issued").glob("*.pem")]
         return sorted(found, key=lambda each: (node_name_of(each) or "", each.not_valid_before_utc))
 
     def in_force(self, node: NodeName, now: datetime) -> list[x509.Certificate]:
-        """Return the certificates with which somebody can be this node: neither expired nor revoked."""
+        """Return a node's certificates that are valid at ``now`` and not revoked."""
         revoked = self.revoked.serials
         return [
             each
@@ -61,17 +61,17 @@ class CaStore:
         ]
 
     def record(self, certificate: x509.Certificate) -> None:
-        """Keep a certificate that was issued, so that it can be revoked by its node's name."""
+        """Save an issued certificate, so that it can later be revoked by node name."""
         issued = self.folder / "issued"
         issued.mkdir(mode=0o700, exist_ok=True)
         name = f"{node_name_of(certificate)}-{certificate.serial_number:x}.pem"
         write_atomically(issued / name, certificate_pem(certificate), _PUBLIC)
 
     def revoke(self, what: str) -> list[x509.Certificate]:
-        """Revoke a node's certificates by its name, or one by its file; return those that were not revoked before.
+        """Revoke all certificates of a node name, or the one in a file. Return those that are newly revoked.
 
         Raises:
-            OperatorError: nothing of that name was issued, or the file is not a certificate of this authority.
+            OperatorError: no certificate was issued for that name, or the file is not a certificate from this CA.
         """
         before = self.revoked
         named = [each for each in self.issued() if node_name_of(each) == what]
@@ -84,8 +84,8 @@ class CaStore:
 
     def _from_file(self, path: Path) -> x509.Certificate:
         if not path.exists():
-            raise OperatorError(f"{path}: no certificate of this name was issued here, and there is no such file")
+            raise OperatorError(f"{path}: this CA issued no certificate for that name, and there is no such file")
         certificate = read_certificate(path)
         if certificate.issuer != self.authority.certificate.subject:
-            raise OperatorError(f"{path}: was not issued by the authority in {self.folder}")
+            raise OperatorError(f"{path}: was not issued by the CA in {self.folder}")
         return certificate

@@ -1,4 +1,4 @@
-"""What the cluster's certificates say, and reading them: one place for the rules that issuing and checking share."""
+"""Certificate parsing and validation rules, shared by issuance and verification."""
 
 import ipaddress
 import re
@@ -21,15 +21,15 @@ MALFORMED = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""All errors of the library about a certificate or request that somebody else made; they share no base class."""
+"""Exceptions that ``cryptography`` raises for an untrusted certificate or CSR. They have no common base class."""
 
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def name_problem(name: str) -> str:
-    """Return why a certificate can't carry this node name; empty if it can.
+    """Return the reason why a node name is not valid in a certificate, or an empty string if it is.
 
-    An IP address is not valid: TLS would look it up among the addresses of a certificate, which are not identities.
+    IP addresses are rejected: TLS would match them against a certificate's IP SANs, which are not identities.
     """
     try:
         ipaddress.ip_address(name)
@@ -40,7 +40,7 @@ def name_problem(name: str) -> str:
 
 
 def node_name_of(certificate: x509.Certificate) -> str | None:
-    """Return the one DNS name in a certificate, which is its node's name; None if there is not exactly one."""
+    """Return the node name, which is the certificate's only DNS SAN, or None if there is not exactly one."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except MALFORMED:
@@ -50,7 +50,7 @@ def node_name_of(certificate: x509.Certificate) -> str | None:
 
 
 def cluster_of(ca: x509.Certificate) -> str:
-    """Return the cluster's name, which the authority's certificate carries as its organisation; may be empty."""
+    """Return the cluster name from the organization attribute of the CA certificate. It may be empty."""
     try:
         attributes = ca.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     except MALFORMED:
@@ -59,7 +59,7 @@ def cluster_of(ca: x509.Certificate) -> str:
 
 
 def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
-    """Tell whether the authority signed a certificate, and issued it as a node's and not as another authority's."""
+    """Return whether the CA issued this certificate as a leaf (node) certificate."""
     try:
         certificate.verify_directly_issued_by(ca)
         constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
@@ -69,12 +69,12 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 
 def is_valid_at(certificate: x509.Certificate, now: datetime) -> bool:
-    """Tell whether a certificate is neither expired nor of the future; ``now`` is aware (UTC)."""
+    """Return whether ``now`` (timezone-aware, UTC) is within the certificate's validity period."""
     return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
 
 
 def has_signed(certificate: x509.Certificate, signature: bytes, content: bytes) -> bool:
-    """Tell whether the holder of a certificate's key made this signature (ECDSA P-256, SHA-256) over the content."""
+    """Return whether a signature (ECDSA P-256, SHA-256) over ``content`` is valid for the certificate's key."""
     try:
         key = certificate.public_key()
         if not isinstance(key, PublicKey) or key.curve.name != "secp256r1":

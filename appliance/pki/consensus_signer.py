@@ -1,4 +1,4 @@
-"""The node's signatures in consensus, and the certificates by which those of the others are checked."""
+"""Signs consensus messages with the node's key, and verifies peers' signatures against their certificates."""
 
 import contextlib
 from collections.abc import Callable
@@ -17,20 +17,20 @@ from appliance.storage.files import write_atomically
 
 _LABEL = b"p2pfl-node/consensus/1\x00"
 _MOST = 8
-"""How many certificates of each node are kept, the newest ones: earlier proofs were signed with the former key."""
+"""Certificates retained per node (the newest): older quorum certificates were signed with earlier keys."""
 
 
 class ConsensusSigner:
-    """Implements ``appliance.consensus.interfaces.Signatures``. What it has learnt is kept in a file.
+    """Implements the signing interface of ``appliance.consensus.interfaces``. Persists the certificates that it learns.
 
-    Whether a certificate is expired or revoked does not count here: nodes would judge the same proof differently.
-    Revocation ends the connections of a node; its vote ends when it is removed.
+    Expiry and revocation are deliberately ignored: nodes would otherwise disagree on whether a quorum certificate is
+    valid. Revoking a node closes its connections; it loses its vote when it is removed from the cluster.
 
     Args:
-        identity, trust: return this node's present identity, and its present trust.
-        file: where the certificates are kept; no other process may use it.
+        identity, trust: callables that return this node's current identity and trust store.
+        file: the certificate cache. No other process may use it.
 
-    Raises StateError if the file can't be used.
+    Raises StateError if the file can't be read.
     """
 
     def __init__(
@@ -46,11 +46,11 @@ class ConsensusSigner:
             self._add(node_name_of(certificate) or "", certificate.public_bytes(Encoding.DER), certificate)
 
     def sign(self, content: bytes) -> bytes:
-        """Sign as this node."""
+        """Sign with this node's key."""
         return self._identity().sign_raw(self._label + content)
 
     def has_signed(self, node: NodeName, content: bytes, signature: bytes) -> bool:
-        """Say whether a signature is that node's."""
+        """Return whether the signature is valid under any known certificate of the node."""
         self._know_own()
         known = self._known.get(node, {})
         found = any(has_signed(each, signature, self._label + content) for each in reversed(known.values()))
@@ -59,7 +59,7 @@ class ConsensusSigner:
 
     @property
     def certificates(self) -> list[bytes]:
-        """All known certificates (DER), to be shown to peers."""
+        """All known certificates (DER), for sending to peers."""
         self._know_own()
         return [each for known in self._known.values() for each in known]
 
@@ -69,18 +69,18 @@ class ConsensusSigner:
             self.learn(own.certificate_der)
 
     def learn(self, certificate: bytes) -> None:
-        """Take in a certificate that somebody shows. Raises RemoteError if it is not a node's of this cluster."""
+        """Add a certificate received from a peer. Raises RemoteError unless the cluster's CA issued it to a node."""
         if any(certificate in known for known in self._known.values()):
             return
         try:
             parsed = x509.load_der_x509_certificate(certificate)
         except MALFORMED:
-            raise RemoteError("a certificate that can't be read") from None
+            raise RemoteError("a malformed certificate") from None
         name = node_name_of(parsed)
         if name is None or self._trust().issuer_of(parsed) is None:
-            raise RemoteError("a certificate that this cluster's authority did not issue to a node")
+            raise RemoteError("a certificate that this cluster's CA did not issue to a node")
         self._add(name, certificate, parsed)
-        with contextlib.suppress(StateError):  # on a full disk; the others show it again after a restart
+        with contextlib.suppress(StateError):  # e.g. a full disk; peers resend the certificate after a restart
             known = [each for found in self._known.values() for each in found.values()]
             write_atomically(self._file, b"".join(map(certificate_pem, known)))
 
@@ -99,4 +99,4 @@ def _read(file: Path) -> list[x509.Certificate]:
     except OSError as error:
         raise StateError(f"{file} can't be read ({error.strerror})") from error
     except MALFORMED:
-        raise StateError(f"{file} is damaged; remove it: the other nodes show their certificates again") from None
+        raise StateError(f"{file} is corrupt; remove it: the other nodes will resend their certificates") from None

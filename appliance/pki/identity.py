@@ -1,4 +1,4 @@
-"""A node's identity: its certificate, its private key and the authority that it trusts; checked when it is loaded."""
+"""A node's TLS identity: its certificate, private key and trusted CAs, validated on load."""
 
 import os
 import ssl
@@ -24,13 +24,13 @@ from appliance.storage.files import write_atomically
 from appliance.storage.secret_files import read_file, read_guarded
 
 LANE, PASS, POST = "p2pfl-lane/1", "p2pfl-pass/1", "http/1.1"
-"""What a connection is for, as its TLS handshake says: short messages both ways, something to pass on, or HTTP."""
+"""ALPN protocol names: a consensus stream, a relayed or reverse connection, and HTTP."""
 
 
 class NodeIdentity:
-    """What a node proves its name with. Make one with ``load``, which refuses files that peers would refuse.
+    """The credentials with which a node authenticates. Create it with ``load``, which rejects what peers would reject.
 
-    It keeps what it has read, as the files may be replaced at any time, one after the other.
+    The certificate and key are held in memory, because their files may be replaced at any time, and not atomically.
     """
 
     def __init__(
@@ -43,13 +43,13 @@ class NodeIdentity:
     ) -> None:
         self.node: NodeName = node_name_of(certificate) or ""
         self.trust = trust
-        """As the files say; the node may know newer revocation lists."""
+        """The trust store as read from the files. The node may know newer CRLs."""
         self._certificate = certificate
         self.certificate_der = certificate.public_bytes(Encoding.DER)
         self.expires_at = certificate.not_valid_after_utc
-        """When peers stop accepting the certificate; aware, UTC."""
+        """The expiry time of the certificate (timezone-aware, UTC)."""
         self.authority_expires_at = authority.not_valid_after_utc
-        """The same for the authority that issued it."""
+        """The expiry time of the issuing CA's certificate."""
         self.serial = certificate.serial_number
         self._trusted = files.ca
         self._files = files
@@ -57,10 +57,10 @@ class NodeIdentity:
 
     @classmethod
     def load(cls, files: Identity, node: NodeName, *, now: datetime | None = None) -> Self:
-        """Read and check the files of a node's identity.
+        """Load and validate a node's identity files.
 
         Raises:
-            OperatorError: one sentence that names the file and says what to do.
+            OperatorError: names the invalid file and the remedy.
         """
         now = now or datetime.now(UTC)
         trust = TrustStore.read(files.ca)
@@ -69,20 +69,20 @@ class NodeIdentity:
         place = files.certificate
         if key.public_key() != certificate.public_key():
             raise OperatorError(
-                f"{files.private_key}: this private key does not belong to the certificate {place}; "
-                "put the pair that was issued together in place"
+                f"{files.private_key}: this private key does not match the certificate {place}; "
+                "install the key and certificate that belong together"
             )
         authority = trust.issuer_of(certificate)
         if authority is None:
             raise OperatorError(
-                f"{place}: a foreign certificate, not signed by the authority in {files.ca}; "
-                "have the cluster's authority issue one (p2pfl-node pki csr, then pki issue)"
+                f"{place}: this certificate is not signed by the CA in {files.ca}; "
+                "have the cluster's CA issue one (p2pfl-node pki csr, then pki issue)"
             )
         name = node_name_of(certificate)
         if name != node:
             raise OperatorError(
-                f"{place}: is the certificate of {name or 'no node'}, and this node is {node}; "
-                "correct the key `node` in the configuration, or put this node's certificate in place"
+                f"{place}: is the certificate of {name or 'no node'}, but this node is {node}; "
+                "correct the key `node` in the configuration, or install this node's certificate"
             )
         for file, holder in ((files.ca, authority), (place, certificate)):
             _check_time(file, holder, now)
@@ -97,15 +97,15 @@ class NodeIdentity:
         return identity
 
     def sign(self, payload: bytes) -> bytes:
-        """Return this node's signature over an encoded statement (ECDSA P-256, SHA-256; docs/internals/protocol.md)."""
+        """Sign an encoded leader statement (ECDSA P-256, SHA-256; docs/internals/protocol.md)."""
         return self.sign_raw(signed_content(payload))
 
     def sign_raw(self, content: bytes) -> bytes:
-        """Return this node's signature over a content that begins with a label of its own."""
+        """Sign content that already begins with its own domain separation label."""
         return self._key.sign(content, ECDSA(SHA256()))
 
     def days_left(self, now: datetime | None = None) -> list[tuple[str, Path, float]]:
-        """Return for this node's certificate and the authority's: whose, its file, and for how many days it is good."""
+        """Return (owner, path, days until expiry) for the node certificate and for the CA certificate."""
         now = now or datetime.now(UTC)
         ends = (
             ("this node's", self._files.certificate, self.expires_at),
@@ -114,23 +114,24 @@ class NodeIdentity:
         return [(whose, path, (end - now) / timedelta(days=1)) for whose, path, end in ends]
 
     def rely_on(self, trust: TrustStore, path: Path) -> None:
-        """Use ``trust`` in all TLS settings that are made from now on. TLS reads it from a file, which is written to
-        ``path``. Raises StateError.
+        """Use ``trust`` for all TLS contexts created from now on.
+
+        OpenSSL reads it from a file, so it is written to ``path``. Raises StateError.
         """
         write_atomically(path, trust.pem, 0o600)
         self._trusted = path
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the TLS settings of the mesh's listening side: TLS 1.3, and only for members' certificates."""
+        """Return the mesh's server-side TLS context: TLS 1.3, requiring a client certificate from a trusted CA."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.verify_mode = ssl.CERT_REQUIRED
-        # Peers keep their connections for hours; a session ticket after each handshake would be sent for nothing.
+        # Peers keep their connections for hours, so session tickets would be wasted.
         context.num_tickets = 0
         context.set_alpn_protocols([LANE, PASS, POST])
         return self._equip(context)
 
     def client_context(self, *, takes_revoked: bool = False) -> ssl.SSLContext:
-        """Return the TLS settings for calling peers: TLS 1.3, the peer's certificate must carry the name called."""
+        """Return the mesh's client-side TLS context: TLS 1.3, and the peer's certificate must match the dialed name."""
         context = self._equip(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if takes_revoked:
             context.verify_flags &= ~ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
@@ -144,14 +145,14 @@ class NodeIdentity:
         return context
 
     def _show(self, context: ssl.SSLContext) -> None:
-        """Have TLS show this certificate. Raises ssl.SSLError."""
+        """Load this node's certificate and key into a TLS context. Raises ssl.SSLError."""
         with _as_file(certificate_pem(self._certificate)) as certificate, _as_file(key_pem(self._key)) as key:
             context.load_cert_chain(certificate, key)
 
 
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
-    """Return a path from which OpenSSL, which takes only files, can read this once: a pipe, so nothing is on a disk."""
+    """Yield a read-once path to ``content`` for OpenSSL, which only reads files. It is a pipe, so nothing hits disk."""
     reading, writing = os.pipe()
     try:
         with os.fdopen(writing, "wb") as pipe:
@@ -165,10 +166,10 @@ def read_certificate(path: Path) -> x509.Certificate:
     """Read a certificate (PEM). Raises OperatorError if the file can't be read or is not a certificate."""
     try:
         certificate = x509.load_pem_x509_certificate(read_file(path))
-        certificate.public_key()  # it is parsed only when it is asked for
+        certificate.public_key()  # force parsing, which is lazy
         return certificate
     except MALFORMED:
-        raise OperatorError(f"{path}: is not a certificate in PEM; put the one that was issued in place") from None
+        raise OperatorError(f"{path}: is not a PEM certificate; install the one that was issued") from None
 
 
 def _private_key(path: Path) -> EllipticCurvePrivateKey:
@@ -176,9 +177,9 @@ def _private_key(path: Path) -> EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(content, None)
     except MALFORMED:
-        raise OperatorError(f"{path}: is not an unencrypted private key in PEM; put this node's in place") from None
+        raise OperatorError(f"{path}: is not an unencrypted PEM private key; install this node's key") from None
     if not isinstance(key, EllipticCurvePrivateKey):
-        raise OperatorError(f"{path}: is not an elliptic-curve key (P-256); make one with p2pfl-node pki csr")
+        raise OperatorError(f"{path}: is not an elliptic-curve key (P-256); create one with p2pfl-node pki csr")
     return key
 
 

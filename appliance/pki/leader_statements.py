@@ -1,4 +1,4 @@
-"""What the leader says to all is signed with its node certificate: so no other node can pose as the leader."""
+"""Verifies leader statements. The leader signs its broadcasts with its node key, so no peer can impersonate it."""
 
 from collections import OrderedDict
 from collections.abc import Iterable
@@ -17,20 +17,20 @@ _CACHED_CERTIFICATES = 64
 
 
 def signed_content(payload: bytes) -> bytes:
-    """Return what is signed for a statement: a label, then its bytes.
+    """Return the bytes to sign for a statement: a domain separation label followed by the payload.
 
-    The same key signs TLS handshakes; the label keeps one kind of signature from being passed off as the other.
+    The same key signs TLS handshakes; the label prevents one kind of signature from being reused as the other.
     """
     return _SIGNATURE_LABEL + payload
 
 
 class StatementVerifier:
-    """Checks leaders' statements against the cluster's authorities and its members.
+    """Verifies leader statements against the cluster's CAs and membership.
 
     Args:
-        trust: whose certificates count, and which don't any more.
-        members: the names that a leader may have.
-        clock: the time of day, to see whether a certificate is valid.
+        trust: the trusted CAs and their CRLs.
+        members: the names of the nodes that may be leader.
+        clock: the wall clock, for checking certificate validity.
     """
 
     def __init__(
@@ -47,38 +47,38 @@ class StatementVerifier:
         self._known: OrderedDict[bytes, tuple[NodeName, x509.Certificate]] = OrderedDict()
 
     def set_trust(self, trust: TrustStore) -> None:
-        """Believe the certificates of these authorities from now on, and no others."""
+        """Replace the trust store."""
         self._trust = trust
         self._known.clear()
 
     def set_members(self, members: Iterable[NodeName]) -> None:
-        """Accept only these nodes' statements from now on."""
+        """Replace the set of nodes whose statements are accepted."""
         self._members = frozenset(members)
         self._known.clear()
 
     def verify(self, signed: SignedStatement) -> tuple[NodeName, LeaderStatement]:
-        """Return who made a statement, and the statement.
+        """Verify a signed statement, and return its signer and the decoded statement.
 
-        This does not check that the signer leads the statement's term: a caller that knows the terms does.
+        This does not check that the signer is the leader of the statement's term; the caller must do that.
 
         Raises:
-            RemoteError: the certificate is foreign, not valid now or of no member, the signature is wrong, or the
-                statement is another cluster's or names another leader than its signer.
+            RemoteError: the certificate is untrusted, not currently valid or not a member's; the signature is invalid;
+                or the statement is for another cluster or names a leader other than its signer.
         """
         name, certificate = self._member(signed.certificate)
         if not is_valid_at(certificate, self._clock()):
-            raise RemoteError(f"statement: the certificate of {name} is not valid at this time")
+            raise RemoteError(f"statement: the certificate of {name} is expired or not yet valid")
         if not has_signed(certificate, signed.signature, signed_content(signed.payload)):
-            raise RemoteError(f"statement: the signature is not that of {name}")
+            raise RemoteError(f"statement: the signature of {name} is invalid")
         statement = decode_statement(signed.payload)
         if statement.cluster != self._cluster:
-            raise RemoteError(f"statement: {name} made it for another cluster")
+            raise RemoteError(f"statement: {name} signed it for another cluster")
         if statement.leader != name:
-            raise RemoteError(f"statement: {name} signed it in the name of another leader")
+            raise RemoteError(f"statement: {name} signed it, but it names another leader")
         return name, statement
 
     def _member(self, der: bytes) -> tuple[NodeName, x509.Certificate]:
-        """Return a certificate and its node's name; only valid certificates are kept, so others displace nothing."""
+        """Return the node name and parsed certificate. Only valid ones are cached, so invalid ones can't evict them."""
         known = self._known.get(der)
         if known is not None:
             self._known.move_to_end(der)
@@ -86,12 +86,12 @@ class StatementVerifier:
         try:
             certificate = x509.load_der_x509_certificate(der)
         except MALFORMED:
-            raise RemoteError("statement: its certificate is not one in DER") from None
+            raise RemoteError("statement: its certificate is not valid DER") from None
         if certificate.serial_number in self._trust.revoked:
             raise RemoteError("statement: its certificate is revoked")
         name = node_name_of(certificate) if self._trust.issuer_of(certificate) else None
         if name is None or name not in self._members:
-            raise RemoteError("statement: its certificate is not a member's, issued by this cluster's authority")
+            raise RemoteError("statement: its certificate was not issued to a member by this cluster's CA")
         self._known[der] = name, certificate
         if len(self._known) > _CACHED_CERTIFICATES:
             self._known.popitem(last=False)

@@ -1,4 +1,4 @@
-"""Operators' demands are signed by their own node, so that no leader can make one up for another site."""
+"""Signs and verifies operator requests. Each node signs its own, so a leader can't forge a request for another site."""
 
 from datetime import datetime
 
@@ -15,30 +15,30 @@ _LABEL = b"p2pfl-node/demand/1\x00"
 
 
 def sign(demand: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
-    """Return a demand with this node's signature."""
+    """Sign a request with this node's key."""
     content = msgspec.msgpack.encode(demand)
     return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_content(cluster, content)))
 
 
 def check(demanded: SignedRequest, trust: TrustStore, cluster: str) -> SiteRequest:
-    """Return what a site wants. Raises RemoteError unless that site has signed it.
+    """Return the decoded request. Raises RemoteError unless it is signed by the site that it names.
 
-    Neither expiry nor revocation counts here, so that all nodes admit the same entries to their logs.
+    Expiry and revocation are deliberately ignored, so that all nodes accept the same entries into their logs.
     """
     demand = read_demand(demanded)
     try:
         certificate = x509.load_der_x509_certificate(demanded.certificate)
     except MALFORMED:
-        raise RemoteError("a demand whose certificate can't be read") from None
+        raise RemoteError("a request with a malformed certificate") from None
     if node_name_of(certificate) != demand.by or trust.issuer_of(certificate) is None:
-        raise RemoteError("a demand with another node's certificate")
+        raise RemoteError("a request with another node's certificate")
     if not has_signed(certificate, demanded.signature, _content(cluster, demanded.content)):
-        raise RemoteError("a demand that its site has not signed")
+        raise RemoteError("a request with an invalid signature")
     return demand
 
 
 def is_current(demanded: SignedRequest, trust: TrustStore, now: datetime) -> bool:
-    """Tell whether the certificate of a request that has passed ``check`` is neither revoked nor expired."""
+    """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
     certificate = x509.load_der_x509_certificate(demanded.certificate)
     return certificate.serial_number not in trust.revoked and now <= certificate.not_valid_after_utc
 

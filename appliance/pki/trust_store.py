@@ -1,6 +1,9 @@
-"""Whom a node trusts: the cluster's authorities, each with its newest revocation list.
+"""A node's trust store: the cluster's CAs, each with its latest CRL (RFC 5280, section 5).
 
-There is one authority, or two while one takes the other's place.
+There is one CA, or two during a CA rotation.
+
+A CRL stays in effect until one with a higher number supersedes it: its ``nextUpdate`` is the CA's own expiry date. A
+CRL that expired would either readmit revoked nodes or lock out all nodes.
 """
 
 import contextlib
@@ -19,23 +22,18 @@ from appliance.pki.authority import Authority, certificate_pem
 from appliance.pki.certificates import MALFORMED, is_issued_by
 from appliance.storage.secret_files import read_file
 
-# Revocation lists: X.509 CRLs of the cluster's authority (RFC 5280, section 5). Parsing only, no file and no network.
-#
-# A list counts for ever, until one with a higher number takes its place: its ``nextUpdate`` is the day on which the
-# authority expires. A list that expired would either let revoked nodes in again, or keep everybody out.
-
-
 _CLOCK_SKEW = timedelta(hours=1)
 _PEM = b"-----BEGIN X509 CRL-----"
 
 
 @dataclass(frozen=True)
 class RevocationList:
-    """The serial numbers of certificates that don't count any more.
+    """A parsed CRL.
 
     Attributes:
-        number: higher in each later list; the first list has 1, and revokes nothing.
-        der: the list itself.
+        number: the CRL number, which increases with each list. A CA's first list has number 1 and is empty.
+        serials: the serial numbers of the revoked certificates.
+        der: the encoded CRL.
     """
 
     number: int
@@ -44,30 +42,30 @@ class RevocationList:
 
     @property
     def pem(self) -> bytes:
-        """The list as PEM."""
+        """The CRL encoded as PEM."""
         return x509.load_der_x509_crl(self.der).public_bytes(Encoding.PEM)
 
 
 def parse_list(content: bytes, ca: x509.Certificate) -> RevocationList:
-    """Parse a list, PEM or DER.
+    """Parse a CRL (PEM or DER) and verify its signature.
 
     Raises:
-        RemoteError: not a valid list, or not this authority's; the reason quotes nothing of it.
+        RemoteError: the CRL is malformed or not signed by this CA. The reason does not quote the input.
     """
     try:
-        is_pem = _PEM in content  # an editor may have put something before it
+        is_pem = _PEM in content  # an editor may have inserted text before it
         crl = x509.load_pem_x509_crl(content) if is_pem else x509.load_der_x509_crl(content)
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
         key = ca.public_key()
-        # The signature first: names that nobody signed need not be parsed, and the library warns of odd ones.
-        is_ours = crl.is_signature_valid(key) and crl.issuer == ca.subject  # type: ignore[arg-type]  # a key it can't be
+        # Check the signature first: unsigned names need not be parsed, and the library warns about malformed ones.
+        is_ours = crl.is_signature_valid(key) and crl.issuer == ca.subject  # type: ignore[arg-type]  # a signing key
         serials = frozenset(revoked.serial_number for revoked in crl)
     except MALFORMED:
-        raise RemoteError("revocation list: not a valid list") from None
+        raise RemoteError("revocation list: not a valid CRL") from None
     if not is_ours:
-        raise RemoteError("revocation list: is not signed by this cluster's authority")
+        raise RemoteError("revocation list: is not signed by this cluster's CA")
     if number < 1:
-        raise RemoteError("revocation list: has no number")
+        raise RemoteError("revocation list: has no CRL number")
     return RevocationList(number, serials, crl.public_bytes(Encoding.DER))
 
 
@@ -77,7 +75,7 @@ def revoke(
     before: RevocationList | None = None,
     now: datetime | None = None,
 ) -> RevocationList:
-    """Return the authority's next list: it has these serial numbers, and those of the list before, if there is one."""
+    """Issue the CA's next CRL, which revokes ``serials`` in addition to those in ``previous``."""
     now = now or datetime.now(UTC)
     number, known = (before.number, before.serials) if before else (0, frozenset[int]())
     builder = (
@@ -103,53 +101,53 @@ _LIST = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----\n?", re.
 
 @dataclass(frozen=True)
 class TrustStore:
-    """The authorities, and their lists in the same order."""
+    """The trusted CA certificates, and their CRLs in the same order."""
 
     authorities: tuple[x509.Certificate, ...]
     lists: tuple[RevocationList, ...]
 
     @classmethod
     def of(cls, authority: Authority) -> "TrustStore":
-        """Return the trust in a new authority, which has revoked nothing."""
+        """Return a trust store for a new CA, with an empty CRL."""
         return cls((authority.certificate,), (revoke(authority, ()),))
 
     @classmethod
     def read(cls, path: Path) -> "TrustStore":
-        """Read a file with what ``pem`` returns. Raises OperatorError."""
+        """Read a file in the format of ``pem``. Raises OperatorError."""
         content = read_file(path)
         try:
             authorities = tuple(x509.load_pem_x509_certificates(content))
             for each in authorities:
-                each.public_key()  # it is parsed only when it is asked for
+                each.public_key()  # force parsing, which is lazy
         except MALFORMED:
-            raise OperatorError(f"{path}: is not a certificate in PEM; put the authority's ca.pem in place") from None
+            raise OperatorError(f"{path}: is not a PEM certificate; install the CA's ca.pem") from None
         try:
             lists = [_newest(_LIST.findall(content), each) for each in authorities]
         except RemoteError as error:
-            raise OperatorError(f"{path}: {error.reason}; put the authority's ca.pem in place as it is") from None
+            raise OperatorError(f"{path}: {error.reason}; install the CA's ca.pem unmodified") from None
         return cls(authorities, tuple(lists))
 
     @property
     def pem(self) -> bytes:
-        """The authorities and their lists, as TLS reads them too."""
+        """The CA certificates and CRLs as one PEM bundle, which OpenSSL can also read."""
         return b"".join([*map(certificate_pem, self.authorities), *(each.pem for each in self.lists)])
 
     @property
     def revoked(self) -> frozenset[int]:
-        """The serial numbers of the certificates that don't count any more."""
+        """The serial numbers of all revoked certificates."""
         return frozenset().union(*(each.serials for each in self.lists))
 
     def issuer_of(self, certificate: x509.Certificate) -> x509.Certificate | None:
-        """Return the authority that issued a certificate as a node's; None if none of these did."""
+        """Return the trusted CA that issued this node certificate, or None."""
         return next((each for each in self.authorities if is_issued_by(certificate, each)), None)
 
     def newer(self, content: bytes) -> "TrustStore":
-        """Return this trust with a revocation list, PEM or DER, if that is newer.
+        """Return a trust store with this CRL (PEM or DER), if it is newer than the current one.
 
         Raises:
-            RemoteError: the content is not a list, or of another authority.
+            RemoteError: the content is not a CRL from a trusted CA.
         """
-        problem: RemoteError  # there is always an authority
+        problem: RemoteError  # always assigned: there is at least one CA
         for place, authority in enumerate(self.authorities):
             try:
                 return self._with({place: parse_list(content, authority)})
@@ -158,7 +156,7 @@ class TrustStore:
         raise problem
 
     def merged(self, other: "TrustStore") -> "TrustStore":
-        """Return these authorities, with the newest lists of both."""
+        """Return a trust store with this store's CAs and, for each, the newer CRL of the two stores."""
         known = dict(zip(other.authorities, other.lists, strict=True))
         return self._with({place: known[each] for place, each in enumerate(self.authorities) if each in known})
 
@@ -170,11 +168,11 @@ class TrustStore:
 
 
 def _newest(lists: Iterable[bytes], authority: x509.Certificate) -> RevocationList:
-    """Return the newest list that an authority has signed. Raises RemoteError if it has signed none of them."""
+    """Return the latest of the CRLs that this CA signed. Raises RemoteError if it signed none."""
     found = []
     for each in lists:
-        with contextlib.suppress(RemoteError):  # the other authority's
+        with contextlib.suppress(RemoteError):  # signed by the other CA
             found.append(parse_list(each, authority))
     if not found:
-        raise RemoteError("the authority's revocation list is missing")
+        raise RemoteError("the CA's revocation list is missing")
     return max(found, key=lambda each: each.number)

@@ -1,1 +1,1 @@
-"""Durable files: fsync of file and folder, atomic replace."""
+"""Durable storage: atomic file writes, the consensus write-ahead log, and the stores for models and evaluations."""

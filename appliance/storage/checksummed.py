@@ -1,4 +1,4 @@
-"""Files with a checksum: a line that names the format, the SHA-256 of the content, and the content."""
+"""Checksummed files: a magic line that names the format, the SHA-256 of the payload, and the payload."""
 
 import hashlib
 import logging
@@ -14,7 +14,7 @@ from appliance.storage.files import read_if_there, set_aside, write_atomically
 T = TypeVar("T")
 
 _FAMILY = b"p2pfl-node "
-"""Begins the first line of every such file, whatever its kind and version."""
+"""The prefix of every magic line, for all file types and versions."""
 CHECK_DISK = "if this happens again, check the disk"
 
 
@@ -22,11 +22,11 @@ log = logging.getLogger(__name__)
 
 
 class Absent(Struct, frozen=True):
-    """Why there is no content to return.
+    """The result of a read that has no content to return.
 
     Attributes:
-        reason: one sentence for the log.
-        damaged: whether a file was there and could not be read; worth a warning.
+        reason: a one-sentence explanation for the log.
+        damaged: whether a file existed but was unreadable, which merits a warning.
     """
 
     reason: str
@@ -34,7 +34,7 @@ class Absent(Struct, frozen=True):
 
 
 def write_checked(path: Path, magic: bytes, *parts: bytes | memoryview) -> None:
-    """Replace a file, durably. Its parts are not joined in memory. Raises StateError."""
+    """Replace a file atomically and durably, without joining the parts in memory. Raises StateError."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(part)
@@ -44,10 +44,10 @@ def write_checked(path: Path, magic: bytes, *parts: bytes | memoryview) -> None:
 def read_checked(
     path: Path, magic: bytes, decode: Callable[[memoryview], T], *, with_it: Iterable[Path] = ()
 ) -> T | Absent | None:
-    """Read a file that ``write_checked`` wrote, and return the result of ``decode``; None if there is no file.
+    """Read a file written by ``write_checksummed`` and return the result of ``decode``, or None if there is no file.
 
-    An unreadable file is set aside, after the files ``with_it`` that it refers to. It is damaged, or another version of
-    this program wrote it: it has another first line, or ``decode`` raises one of msgspec's errors.
+    An unreadable file is quarantined, after the ``related`` files that it refers to. It is either corrupt or was
+    written by another version of this program: its magic line differs, or ``decode`` raises a msgspec error.
 
     Raises StateError.
     """
@@ -62,16 +62,19 @@ def read_checked(
         try:
             return decode(rest)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            pass  # of another shape
+            pass  # a different schema
     for other in with_it:
         set_aside(other)
     kept = set_aside(path).name
-    why = "can't be read by this version of p2pfl-node, though its checksum is right" if is_whole else "is damaged"
-    return Absent(f"{path} {why}; it is kept as {kept}{'' if is_whole else f'; {CHECK_DISK}'}", damaged=True)
+    why = "has a valid checksum, but this version of p2pfl-node can't read it" if is_whole else "is corrupt"
+    return Absent(f"{path} {why}; it was moved to {kept}{'' if is_whole else f'; {CHECK_DISK}'}", damaged=True)
 
 
 def read_or(default: T, path: Path, magic: bytes, decode: Callable[[memoryview], T]) -> T:
-    """As ``read_checked``, but log why there is nothing to read, and return the default. Raises StateError."""
+    """Like ``read_checksummed``, but return ``default`` if the file is missing or unreadable.
+
+    An unreadable file is logged as a warning. Raises StateError.
+    """
     found = read_checked(path, magic, decode)
     if isinstance(found, Absent):
         log.warning("%s", found.reason)

@@ -1,4 +1,4 @@
-"""How good models are on this site's own held-out rows, for its operator."""
+"""Stores the evaluation results of models on this site's validation set, for its operator."""
 
 import threading
 from pathlib import Path
@@ -15,12 +15,12 @@ MOST_ANSWERS = 100
 
 
 class LocalEvaluation(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How good a study's models are on this site's held-out rows.
+    """The evaluation of one study's models on this site's validation set.
 
     Attributes:
-        model, metrics: the newest model that was judged, and its metrics here.
-        gain: how much this site gains from the newest common model that it has compared with its own.
-        answers: the metrics of this site's answers with each model, the newest ones last.
+        model, metrics: the most recently evaluated model, and its metrics.
+        gain: the comparison of the latest compared global model with this site's local model.
+        answers: the metrics of this site's (possibly personalized) predictions for each global model, newest last.
     """
 
     model: Digest
@@ -33,34 +33,34 @@ _decoder = msgspec.msgpack.Decoder(dict[StudyName, LocalEvaluation])
 
 
 class EvaluationStore:
-    """A judgement for each study. Threads may call its methods at the same time.
+    """A thread-safe store of the latest evaluation of each study.
 
-    While a study trains, each round brings a new judgement. The last one must be kept: nobody judges that model again.
+    Each training round replaces a study's evaluation. The last one must be saved: that model is not evaluated again.
     """
 
     _MAGIC = b"p2pfl-node judgements 1\n"
 
     def __init__(self, path: Path) -> None:
-        """``path``: the file's. Raises StateError."""
+        """Load the store from the file at ``path``. Raises StateError."""
         self._path = path
         self._lock = threading.Lock()
         self._newest: dict[StudyName, LocalEvaluation] = read_or({}, path, self._MAGIC, _decoder.decode)
 
     def get(self, study: StudyName) -> LocalEvaluation | None:
-        """Return a study's judgement; None if it has none, or too many others were judged since."""
+        """Return a study's evaluation, or None if it has none or was evicted by more recent studies."""
         return self._newest.get(study)
 
     def add(self, study: StudyName, model: Digest, metrics: Metrics) -> None:
-        """Replace a study's judgement after a model was judged. ``keep`` makes it durable."""
+        """Record the evaluation of a model as the study's latest. ``save`` makes it durable."""
         with self._lock:
             former = self._newest.get(study)
             answers = {} if former is None else former.answers
             gain = None if former is None else former.gain
-            # If the model was judged before, the metrics of this site's answers with it may be known: keep them.
+            # If the model was evaluated before, keep any metrics of the personalized predictions with it.
             self._put(study, LocalEvaluation(model, metrics, gain, {**answers, model: answers.get(model, metrics)}))
 
     def gained(self, study: StudyName, gain: Gain) -> None:
-        """Add the result of comparing a common model with this site's own one."""
+        """Record the comparison of a global model with this site's local model."""
         with self._lock:
             former = self._newest.get(study, LocalEvaluation(gain.model, gain.together))
             newest = former.gain if _is_older(gain, former) else gain
@@ -74,12 +74,12 @@ class EvaluationStore:
         self._newest = dict([*others[1 - MOST_STUDIES :], (study, judgement)])
 
     def keep(self) -> None:
-        """Make all judgements durable. Raises StateError."""
+        """Write all evaluations to disk, durably. Raises StateError."""
         write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(self._newest))
 
 
 def _is_older(gain: Gain, judgement: LocalEvaluation) -> bool:
-    """Tell whether the gain is from an older model than the judgement's gain."""
+    """Return whether ``gain`` belongs to an older model than the gain stored in ``evaluation``."""
     order = [*judgement.answers]
     last = None if judgement.gain is None else judgement.gain.model
     return gain.model in order and last in order and order.index(gain.model) < order.index(last)

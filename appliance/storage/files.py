@@ -1,4 +1,7 @@
-"""Files that survive power loss: temp file, fsync, atomic replace, fsync of the folder (invariant 9)."""
+"""Crash-safe file operations, and the lock on a state directory.
+
+A durable write goes to a temporary file, followed by fsync, an atomic rename and fsync of the directory (invariant 9).
+"""
 
 import contextlib
 import ctypes
@@ -17,12 +20,12 @@ from appliance.common.errors import DiskFullError, StateError
 def write_atomically(
     path: Path, content: bytes | Sequence[bytes | memoryview], mode: int = 0o600, *, may_replace: bool = True
 ) -> None:
-    """Replace ``path`` by ``content``, durably: after a crash at any moment it holds the old bytes or the new.
+    """Replace ``path`` with ``content`` durably: after a crash at any point, it holds either the old or the new bytes.
 
-    Content may come in parts, so that large ones need not be joined in memory.
+    The content may be a sequence of parts, so that large buffers need not be joined in memory.
 
-    The temporary file lies in the same folder, so that it is always on the same file system. It is removed after a
-    failure. Raises StateError, also if ``path`` exists and ``may_replace`` is false.
+    The temporary file is created in the same directory, hence on the same file system, and is removed on failure.
+    Raises StateError, also if ``path`` exists and ``overwrite`` is false.
     """
     temporary: str | None = None
     try:
@@ -45,13 +48,13 @@ def write_atomically(
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
         if isinstance(error, FileExistsError) and not may_replace:
-            raise StateError(f"can't write {path}: it is there already, and stays as it is") from None
+            raise StateError(f"can't write {path}: it already exists, and was left unchanged") from None
         raise state_error("write", path, error) from error
     fsync_folder(path.parent)
 
 
 def _give_to_owner_of(folder: Path, handle: int) -> None:
-    """If root writes into the service's folder, give the file to the service, which could not read it otherwise."""
+    """When running as root, chown the file to the directory's owner, so that the service can read it."""
     if os.geteuid() == 0 and (owner := folder.stat()).st_uid != 0:
         os.fchown(handle, owner.st_uid, owner.st_gid)
 
@@ -66,7 +69,7 @@ def remove_durably(path: Path) -> None:
 
 
 def replace_durably(source: Path, target: Path) -> None:
-    """Replace a file by another durable file from the same folder. Raises StateError."""
+    """Rename a durable file over another one in the same directory, durably. Raises StateError."""
     try:
         os.replace(source, target)
     except OSError as error:
@@ -75,9 +78,9 @@ def replace_durably(source: Path, target: Path) -> None:
 
 
 def set_aside(path: Path) -> Path:
-    """Rename an unreadable file within its folder, durably, and return its new path.
+    """Durably rename an unreadable file within its directory, and return the new path.
 
-    The file is never removed: another version of this program may be able to read it. Raises StateError.
+    The file is never deleted: another version of this program may be able to read it. Raises StateError.
     """
     aside = unreadable_name(path)
     replace_durably(path, aside)
@@ -85,18 +88,18 @@ def set_aside(path: Path) -> Path:
 
 
 def unreadable_name(path: Path) -> Path:
-    """Return a free name in the file's folder, for the part of it that can't be read."""
+    """Return an unused path next to ``path`` for its unreadable content."""
     return free_name(path.with_name(f"{path.name}.unreadable"))
 
 
 def free_name(path: Path) -> Path:
-    """Return this path, or if it is taken, a free one that begins with it."""
+    """Return ``path``, with a numeric suffix if it already exists."""
     names = (path.with_name(f"{path.name}{'' if n == 1 else f'-{n}'}") for n in itertools.count(1))
     return next(name for name in names if not name.exists())
 
 
 def fsync_folder(path: Path) -> None:
-    """Make the names in a folder durable: fsync of a file does not cover its name. Raises StateError."""
+    """Make a directory's entries durable: fsync of a file does not cover its name. Raises StateError."""
     try:
         handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -115,7 +118,7 @@ def write_fully(handle: int, content: Content) -> None:
 
 
 def open_folder(folder: Path) -> None:
-    """Make a folder that only its owner can read, and remove temporary files that a crash left. Raises StateError."""
+    """Create a directory (mode 0700) if missing, and remove temporary files left by a crash. Raises StateError."""
     try:
         if not folder.is_dir():
             folder.mkdir(mode=0o700, parents=True)
@@ -127,7 +130,7 @@ def open_folder(folder: Path) -> None:
 
 
 def read_if_there(path: Path) -> bytes | None:
-    """Return a file's content; None if there is no file. Raises StateError."""
+    """Return a file's content, or None if it does not exist. Raises StateError."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -138,51 +141,48 @@ def read_if_there(path: Path) -> bytes | None:
 
 _ADVICE = {
     errno.ENOSPC: "the disk is full; free some space",
-    errno.EDQUOT: "the disk quota is used up; free some space",
-    errno.EACCES: "permission is denied; give the folder and its files to the user that runs the node",
-    errno.EPERM: "permission is denied; give the folder and its files to the user that runs the node",
-    errno.EROFS: "the file system is read-only; mount it writable, or put the state folder elsewhere",
-    errno.ENOENT: "there is no such file or folder; create the folder or correct the path in the configuration",
-    errno.EEXIST: "a file lies where a folder must be; remove it or correct the path in the configuration",
-    errno.ENOTDIR: "a file lies where a folder must be; remove it or correct the path in the configuration",
-    errno.EIO: "the disk reports an error; check the disk, then start the node again",
+    errno.EDQUOT: "the disk quota is exceeded; free some space",
+    errno.EACCES: "permission denied; chown the directory and its files to the user that runs the node",
+    errno.EPERM: "permission denied; chown the directory and its files to the user that runs the node",
+    errno.EROFS: "the file system is read-only; mount it writable, or move the state directory",
+    errno.ENOENT: "no such file or directory; create the directory or correct the path in the configuration",
+    errno.EEXIST: "expected a directory but found a file; remove it or correct the path in the configuration",
+    errno.ENOTDIR: "expected a directory but found a file; remove it or correct the path in the configuration",
+    errno.EIO: "the disk reports an I/O error; check the disk, then restart the node",
 }
 
 
 def state_error(verb: str, path: Path, error: OSError) -> StateError:
-    """Return a StateError that says what failed on which file, and what to do."""
-    advice = _ADVICE.get(error.errno or 0, f"the system says: {error.strerror or error}")
+    """Convert an OSError to a StateError that names the operation, the path and the remedy."""
+    advice = _ADVICE.get(error.errno or 0, f"system error: {error.strerror or error}")
     kind = DiskFullError if DiskFullError.is_cause_of(error) else StateError
     return kind(f"can't {verb} {path}: {advice}")
 
 
-# Replaces a whole folder at once.
-
-
 _HERE = -100
-"""AT_FDCWD: relative paths begin at the current folder (Linux, fcntl.h)."""
+"""Resolves relative paths against the working directory (Linux, fcntl.h)."""
 _EXCHANGE = 2
-"""RENAME_EXCHANGE (Linux, renameat2(2))."""
+"""Swaps the two paths atomically (Linux, renameat2(2))."""
 
 
 def exchange_folders(folder: Path, other: Path) -> None:
-    """Exchange the names of two folders in the same parent folder: after a crash, both have changed or neither.
+    """Atomically swap two directories that have the same parent.
 
-    This is durable after ``fsync_folder`` on the parent folder. Raises StateError if nothing has changed.
+    The swap is durable after ``fsync_directory`` on the parent. Raises StateError, in which case nothing has changed.
     """
     system = ctypes.CDLL(None, use_errno=True)
     if system.renameat2(_HERE, os.fsencode(folder), _HERE, os.fsencode(other), _EXCHANGE):
         code = ctypes.get_errno()
         if code in (errno.EINVAL, errno.ENOSYS):
             raise StateError(
-                f"can't replace {folder} as a whole: its file system does not do that, as NFS does not; copy "
-                f"{folder.parent} to a local disk, and do this again there"
+                f"can't replace {folder} atomically: its file system (NFS, for example) does not support that; copy "
+                f"{folder.parent} to a local disk, and retry there"
             )
         raise state_error("replace", folder, OSError(code, os.strerror(code)))
 
 
 def give_like(folder: Path, model: Path) -> None:
-    """If root made a folder, give it and its files to the owner of another folder, ``model``. Raises StateError."""
+    """When running as root, chown a directory and its files to the owner of ``reference``. Raises StateError."""
     owner = model.stat()
     if os.geteuid() != 0:
         return
@@ -190,14 +190,14 @@ def give_like(folder: Path, model: Path) -> None:
         for path in (folder, *folder.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid)
     except OSError as error:
-        raise state_error("give away", folder, error) from error
-
-
-# Locks a state folder for one process: two that write the same files would break all guarantees.
+        raise state_error("chown", folder, error) from error
 
 
 def lock_folder(folder: Path) -> int:
-    """Lock the folder, which is made if it is missing, until the returned handle is closed. Raises StateError."""
+    """Lock a state directory, creating it if needed, until the returned descriptor is closed. Raises StateError.
+
+    Two processes that write the same state files would break all guarantees.
+    """
     path = folder / "lock"
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -209,7 +209,7 @@ def lock_folder(folder: Path) -> int:
     except BlockingIOError:
         os.close(handle)
         raise StateError(
-            f"{folder} is used by another process; stop it, or give this node a folder of its own"
+            f"{folder} is in use by another process; stop it, or give this node its own directory"
         ) from None
     except OSError as error:
         os.close(handle)

@@ -1,4 +1,4 @@
-"""A node's models by digest (invariant 3), the one update that it keeps (invariant 5), and the update's residual."""
+"""Stores for content-addressed models (invariant 3), the pending update (invariant 5) and its compression residual."""
 
 import mmap
 import re
@@ -30,7 +30,7 @@ _SUFFIX = ".safetensors"
 
 
 class ModelStore:
-    """Models as ``<64 hex digits>.safetensors`` in one folder, which is made if it is missing. Raises StateError."""
+    """A directory of models named ``<SHA-256 in hex>.safetensors``. It is created if missing. Raises StateError."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -39,23 +39,23 @@ class ModelStore:
         open_folder(folder)
 
     def put(self, content: bytes | memoryview) -> Digest:
-        """Make a model durable and return its digest. An existing file is replaced only if it is damaged."""
+        """Store a model durably and return its digest. An existing file is replaced only if it is corrupt."""
         digest = digest_of(content)
         with self._lock:
             self._doomed.discard(digest)
         if isinstance(self.get(digest), bytes):
-            # The name may not be durable yet, if the process was killed between the replace and this.
+            # The directory entry may not be durable yet, if a process was killed right after the rename.
             fsync_folder(self._folder)
         else:
             write_atomically(self.path(digest), (content,))
         return digest
 
     def arriving(self) -> IncomingFile:
-        """Return a file for a model that arrives part by part."""
+        """Return a temporary file for a model that is received in chunks."""
         return IncomingFile(self._folder, self.path)
 
     def view(self, digest: Digest) -> memoryview:
-        """Return a model's bytes, mapped and not checked. Raises ApplianceError if the model is not here."""
+        """Memory-map a model without verifying its digest. Raises ApplianceError if it is missing."""
         try:
             with self.path(digest).open("rb") as file:
                 return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
@@ -64,11 +64,11 @@ class ModelStore:
 
     @property
     def longest(self) -> int:
-        """The length of the longest model."""
+        """The size of the largest model in bytes."""
         return max((path.stat().st_size for path in self._folder.glob(f"*{_SUFFIX}")), default=0)
 
     def get(self, digest: Digest) -> bytes | Absent:
-        """Return a model's bytes, checked against the digest. A damaged file is removed."""
+        """Return a model's bytes, verified against the digest. A corrupt file is removed."""
         path = self.path(digest)
         content = read_if_there(path)
         if content is None:
@@ -76,21 +76,21 @@ class ModelStore:
         if digest_of(content) == digest:
             return content
         remove_durably(path)
-        return Absent(f"{path} did not hold what its name says, and was removed; {CHECK_DISK}", damaged=True)
+        return Absent(f"{path} did not match its digest, and was removed; {CHECK_DISK}", damaged=True)
 
     def need(self, digest: Digest, what: str) -> bytes:
-        """As ``get``, but raise ApplianceError if the model is not here. ``what`` names the model in the error."""
+        """Like ``get``, but raise ApplianceError if the model is missing. ``description`` names it in the error."""
         content = self.get(digest)
         if isinstance(content, Absent):
-            raise ApplianceError(f"{what} is not here: {content.reason}")
+            raise ApplianceError(f"{what} is missing: {content.reason}")
         return content
 
     def has(self, digest: Digest) -> bool:
-        """Tell whether there is a file for this digest. Only ``get`` checks its content."""
+        """Return whether a file exists for this digest. Only ``get`` verifies its content."""
         return self.path(digest).is_file()
 
     def digests(self) -> frozenset[Digest]:
-        """Return the digests of all files."""
+        """Return the digests of all stored models."""
         return frozenset(
             "sha256:" + path.stem
             for path in self._folder.glob(f"*{_SUFFIX}")
@@ -98,12 +98,12 @@ class ModelStore:
         )
 
     def doom(self, digests: Collection[Digest]) -> None:
-        """Mark models that ``sweep`` will remove. ``put`` removes the mark, because a model may be proposed again."""
+        """Mark models for ``delete_marked``. ``put`` clears the mark, because a model may be proposed again."""
         with self._lock:
             self._doomed |= set(digests)
 
     def sweep(self) -> None:
-        """Remove all marked models, durably."""
+        """Delete all marked models, durably."""
         while True:
             with self._lock:
                 if not self._doomed:
@@ -111,9 +111,9 @@ class ModelStore:
                 remove_durably(self.path(self._doomed.pop()))
 
     def path(self, digest: Digest) -> Path:
-        """Return the path for a digest, even if there is no such file.
+        """Return the path for a digest, whether or not the file exists.
 
-        A digest may come from a peer, so only 64 hex digits become a file name.
+        A digest may come from a peer, so only 64 hex digits are accepted as a file name.
         """
         match = _DIGEST.fullmatch(digest)
         if match is None:
@@ -122,14 +122,14 @@ class ModelStore:
 
 
 class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
-    """A finished update, kept until its round is committed, so that it can be sent again to a new leader.
+    """A trained update, retained until its round is committed so that it can be resent to a new leader.
 
     Attributes:
-        update_id: 16 random bytes, by which a leader counts the update only once (invariant 4).
-        study, round, base: what it is for, and the model that its training started from.
-        samples: how many training samples it was trained on.
-        counts: how good the base is on this site's held-out rows (``appliance.aggregation.counts``).
-        epsilon: the epsilon that the study has spent at this site.
+        update_id: 16 random bytes, by which the aggregator counts the update only once (invariant 4).
+        study, round, base: the study and round that it is for, and the model that training started from.
+        samples: the number of training samples.
+        counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
+        epsilon: the privacy budget that the study has spent at this site.
         weights: safetensors bytes.
     """
 
@@ -144,7 +144,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):
-    """A kept update as stored in its file. The weights are in a separate file."""
+    """The on-disk form of a pending update. The weights are in a separate file."""
 
     update: PendingUpdate
     weights: Digest
@@ -154,10 +154,10 @@ _record_decoder = msgspec.msgpack.Decoder(_Record)
 
 
 class UpdateStore:
-    """At most one kept update, durable, in a folder of its own, which is made if it is missing. Raises StateError.
+    """Durably stores at most one pending update in its own directory, which is created if missing. Raises StateError.
 
     Attributes:
-        weights: the store where the trainer's weights arrive, before ``keep`` makes them an update.
+        weights: receives the trainer's weights before ``save`` turns them into a pending update.
     """
 
     _MAGIC = b"p2pfl-node kept update 2\n"
@@ -167,17 +167,17 @@ class UpdateStore:
         self.weights = ModelStore(folder)
 
     def keep(self, update: PendingUpdate, weights: Digest) -> None:
-        """Replace the kept update, durably. Its weights have already arrived, and are not read."""
+        """Replace the pending update, durably. Its weights must already be stored; they are not read."""
         record = _Record(msgspec.structs.replace(update, weights=NOTHING), weights)
         write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(record))
         self._remove_weights(but=weights)
 
     def get(self) -> PendingUpdate | Absent:
-        """Return the kept update. An unreadable one is set aside, and must be trained again."""
+        """Return the pending update. An unreadable one is quarantined, and must be retrained."""
         beside = self._path.parent.glob(f"*{_SUFFIX}")
         record = read_checked(self._path, self._MAGIC, _record_decoder.decode, with_it=beside)
         if not isinstance(record, _Record):
-            return record or Absent("no update is kept")
+            return record or Absent("there is no pending update")
         weights = self.weights.get(record.weights)
         if isinstance(weights, Absent):
             remove_durably(self._path)
@@ -185,7 +185,7 @@ class UpdateStore:
         return msgspec.structs.replace(record.update, weights=memoryview(weights))
 
     def drop(self) -> None:
-        """Remove the kept update, durably, if there is one."""
+        """Remove the pending update, if any, durably."""
         remove_durably(self._path)
         self._remove_weights()
 
@@ -195,12 +195,12 @@ class UpdateStore:
 
 
 class Residual(Struct, frozen=True, forbid_unknown_fields=True):
-    """What the encoding of this update and all earlier ones has lost (``appliance.aggregation.compression``).
+    """The compression error accumulated up to this update, for error feedback (``appliance.aggregation.compression``).
 
     Attributes:
-        update_id, study: the update's.
-        key_id: of the leader's key with which the update was accepted.
-        weights: safetensors bytes, float32, of the model's layout.
+        update_id, study: identify the update.
+        key_id: identifies the aggregator's key under which the update was accepted.
+        weights: safetensors bytes, float32, with the model's layout.
     """
 
     update_id: UpdateId
@@ -213,9 +213,9 @@ _residual_decoder = msgspec.msgpack.Decoder(Residual)
 
 
 class ResidualStore:
-    """Two residuals, durable: of the last update that counted, and of the next one, which may or may not count.
+    """Durably stores two residuals: that of the last aggregated update, and a tentative one for the next update.
 
-    The files lie in the folder of an ``UpdateStore``, which is made if it is missing. Raises StateError.
+    The files share the directory of an ``UpdateStore``, which is created if missing. Raises StateError.
     """
 
     _MAGIC = b"p2pfl-node residual 1\n"
@@ -223,22 +223,22 @@ class ResidualStore:
     def __init__(self, folder: Path) -> None:
         self._path, self._next = folder / "residual", folder / "residual.next"
         open_folder(folder)
-        for path in (self._path, self._next):  # sets an unreadable file aside before another one replaces it
+        for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
             read_or(None, path, self._MAGIC, _residual_decoder.decode)
 
     def get(self) -> Residual | Absent:
-        """Return the residual of the last update that counted. An unreadable one is set aside."""
-        return read_checked(self._path, self._MAGIC, _residual_decoder.decode) or Absent("no residual is kept")
+        """Return the residual of the last aggregated update. An unreadable one is quarantined."""
+        return read_checked(self._path, self._MAGIC, _residual_decoder.decode) or Absent("no residual is stored")
 
     def put_next(self, residual: Residual) -> None:
-        """Replace the next update's residual, durably. ``settle`` decides whether it counts."""
+        """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
         write_checked(self._next, self._MAGIC, *encode_parts(residual))
 
     def settle(self, update_id: bytes, key_id: bytes) -> Absent | None:
-        """After the commit of a round with this key: keep the next residual if its update was accepted with the key.
+        """Promote the tentative residual if its update was accepted under the key of the round just committed.
 
-        Otherwise the next residual is removed: the update did not count, or nobody can tell. A second call changes
-        nothing. Returns the reason if the next residual was damaged.
+        Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent. Returns the reason
+        if the tentative residual was unreadable.
         """
         found = read_checked(self._next, self._MAGIC, _residual_decoder.decode)
         if found is None or isinstance(found, Absent):
@@ -250,5 +250,5 @@ class ResidualStore:
         return None
 
     def drop(self) -> None:
-        """Remove the residual that ``get`` returns, durably, if there is one."""
+        """Remove the residual that ``get`` returns, if any, durably."""
         remove_durably(self._path)

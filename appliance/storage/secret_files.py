@@ -1,4 +1,4 @@
-"""Reads files that an operator provides. Errors say what to do. Secrets must be readable by their owner only."""
+"""Reads operator-provided files and the node's secret seed. Secrets must be accessible only to their owner."""
 
 import secrets
 import stat
@@ -14,35 +14,34 @@ def read_guarded(path: Path) -> bytes:
     """Read a secret file.
 
     Raises:
-        OperatorError: it can't be read, or others than its owner can read it too.
+        OperatorError: it is unreadable, or has group or world permissions.
     """
     content = read_file(path)
     if path.stat().st_mode & _OTHERS:
-        raise OperatorError(f"{path}: others than its owner may read this secret; run: chmod 600 {path}")
+        raise OperatorError(f"{path}: this secret is accessible to other users; run: chmod 600 {path}")
     return content
 
 
 def read_file(path: Path) -> bytes:
-    """Read a file of the node's identity. Raises OperatorError if it can't be read."""
+    """Read one of the node's identity files. Raises OperatorError if it is unreadable."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise OperatorError(f"{path}: is missing; p2pfl-node init makes it, or pki csr and pki issue do") from None
+        raise OperatorError(f"{path}: is missing; create it with p2pfl-node init, or pki csr and pki issue") from None
     except OSError as error:
         raise OperatorError(f"{path}: can't be read ({error.strerror}); check its owner and mode") from None
-
-
-# A secret that only this node has, made at its first start.
 
 
 SEED_BYTES = 32
 
 
 def seed(path: Path) -> bytes:
-    """Return the 32 bytes in a file of mode 0600. Makes a missing file; sets a file of another length aside.
+    """Return the node's 32-byte secret seed, generating it (mode 0600) at first use.
+
+    A file of the wrong length is quarantined and replaced.
 
     Raises:
-        OperatorError: others may read it, or it can't be read or written.
+        OperatorError: the file is accessible to other users, or can't be read or written.
     """
     if path.exists():
         content = read_guarded(path)

@@ -1,4 +1,4 @@
-"""Temporary content that is too large for memory, in files without a name."""
+"""Temporary files for content that is too large for memory: incoming models and anonymous spool files."""
 
 import contextlib
 import hashlib
@@ -16,14 +16,15 @@ from appliance.common.errors import StateError
 from appliance.common.ids import Digest
 from appliance.storage.files import fsync_folder, state_error, write_fully
 
-# A model that arrives part by part. Its file gets its name once it is complete.
-
 
 class IncomingFile:
-    """A file that is removed when the context ends, unless ``keep`` was called. Blocks; raises StateError."""
+    """A temporary file for a model received in chunks. It is deleted on exit unless ``commit`` was called.
+
+    Its methods block, and raise StateError.
+    """
 
     def __init__(self, folder: Path, path_of: Callable[[Digest], Path]) -> None:
-        """``path_of``: returns the path of a model with this digest, in the same folder."""
+        """``digest_to_path`` returns the final path for a digest, which must be in the same directory."""
         self._folder = folder
         self._path_of = path_of
         self._digest = hashlib.sha256()
@@ -43,7 +44,7 @@ class IncomingFile:
             os.unlink(self._temporary)
 
     def write(self, part: bytes) -> None:
-        """Append."""
+        """Append a chunk."""
         self._digest.update(part)
         try:
             write_fully(self._handle, part)
@@ -51,13 +52,13 @@ class IncomingFile:
             raise state_error("write in", self._folder, error) from error
 
     def content(self) -> memoryview:
-        """Return everything that was written, mapped into memory."""
+        """Return a memory-mapped view of everything written so far."""
         if not os.fstat(self._handle).st_size:
             return memoryview(b"")
         return memoryview(mmap.mmap(self._handle, 0, access=mmap.ACCESS_READ))
 
     def keep(self) -> Digest:
-        """Make the file durable, with its digest as name."""
+        """Make the file durable under the name of its digest, and return the digest."""
         digest = f"sha256:{self._digest.hexdigest()}"
         try:
             os.fsync(self._handle)
@@ -69,7 +70,7 @@ class IncomingFile:
 
 
 def _nameless(folder: Path, content: Content) -> int:
-    """Return the handle of a new file without a name that has this content. Raises StateError."""
+    """Write ``content`` to a new anonymous file and return its descriptor. Raises StateError."""
     try:
         with tempfile.TemporaryFile(prefix=".", suffix=".tmp", dir=folder, buffering=0) as file:
             write_fully(file.fileno(), content)
@@ -79,9 +80,9 @@ def _nameless(folder: Path, content: Content) -> int:
 
 
 class Spooled:
-    """Content in a file without a name: its space is freed when it is closed, or when the process ends in any way.
+    """A read-only buffer in an anonymous file. Its space is freed on close, or when the process exits or crashes.
 
-    The file is not durable, and nobody else can read it. Raises StateError.
+    The file is private and not durable. Raises StateError.
     """
 
     def __init__(self, folder: Path, content: Content) -> None:
@@ -93,25 +94,25 @@ class Spooled:
     def read(self, start: int, stop: int) -> bytes:
         """Return the bytes from ``start`` up to ``stop``."""
         if not self._closing.alive:
-            raise ValueError("it is closed")
+            raise ValueError("read from a closed buffer")
         try:
             content = os.pread(self._handle, stop - start, start)
         except OSError as error:
             raise state_error("read in", self._folder, error) from error
         if len(content) < stop - start:
-            raise StateError(f"can't read in {self._folder}: a file ends before its content does")
+            raise StateError(f"can't read in {self._folder}: unexpected end of a temporary file")
         return content
 
     def close(self) -> None:
-        """Free the space. This also happens when the object is deleted."""
+        """Free the space. This also happens on garbage collection."""
         self._closing()
 
 
 class SpoolFile:
-    """Content that arrives part by part, in a file without a name, and is then mapped into memory.
+    """An anonymous file that is written in chunks and then memory-mapped.
 
-    Its space is freed when nobody has this object or a view of its content any more, or when the process ends in any
-    way. The file is not durable, and nobody else can read it. Raises StateError.
+    Its space is freed once this object and all views of its content are unreferenced, or when the process exits or
+    crashes. The file is private and not durable. Raises StateError.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -120,14 +121,14 @@ class SpoolFile:
         weakref.finalize(self, os.close, self._handle)
 
     def write(self, part: bytes) -> None:
-        """Append."""
+        """Append a chunk."""
         try:
             write_fully(self._handle, part)
         except OSError as error:
             raise state_error("write in", self._folder, error) from error
 
     def content(self) -> memoryview:
-        """Return everything that was written, which must not be empty."""
+        """Return a memory-mapped view of the content, which must not be empty."""
         try:
             return memoryview(mmap.mmap(self._handle, 0, access=mmap.ACCESS_READ))
         except OSError as error:

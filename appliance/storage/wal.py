@@ -1,22 +1,26 @@
-"""The consensus log on disk: everything that ``save`` has stored survives a crash (paper, figure 2; invariant 9).
+"""The consensus write-ahead log (WAL). Whatever ``save`` stores survives a crash (Raft paper, figure 2; invariant 9).
 
-Four files, made of ``frames``, lie in one folder, which one process locks (``lock``):
+The state consists of four files in one directory, which a single process locks (``lock``):
 
-- ``vote``: term, vote, and why the term was reached; one record, because they belong together; replaced atomically;
-- ``voters``: who votes, and the proof of each change (``VoterHistory``); replaced atomically;
-- ``snapshot``: the state after the entries that were removed from the log; replaced atomically;
-- ``log``: each save appends a frame. Its payload (msgpack) is a sequence of records: truncations, entries, a commit
-  index, the latest proven mark, facts about other nodes. Truncation is a record too, so nothing is ever written over.
-  When the log begins anew after a snapshot, the whole file is replaced atomically, and its first record says after
-  which entry it begins.
+- ``vote``: the term, the vote, and the quorum certificate that justifies the term. They form one record because they
+  must change together. Replaced atomically.
+- ``voters``: the voter set and the certificate of each membership change (``VoterHistory``). Replaced atomically.
+- ``snapshot``: the state after the compacted entries. Replaced atomically.
+- ``log``: each save appends one frame. Its msgpack payload is a sequence of records: truncations, entries, a commit
+  index, the latest prepared point, and the highest point that each member has signed. Truncation is itself a record,
+  so nothing is ever overwritten. Compaction replaces the whole file atomically, and the new file's first record names
+  the entry after which it starts.
 
-A crash in the middle of a write leaves a frame with a wrong checksum at the end of the log. Nobody was told of that
-frame, so it is set aside. Damage before the end is refused, because other nodes rely on the frames after it. If this
-version can't read a whole frame, a newer version may have written it, and the node doesn't start. Records that
-contradict one another are refused, too: anybody could have written the file.
+Each file consists of frames: a header (magic, length, CRC-32 of length and payload) followed by the payload. Frames are
+only ever appended, so a torn write can be distinguished from corruption.
 
-Opening the log copies it into a new file. After a failed fsync, Linux marks the pages clean: a second fsync of the same
-file succeeds, though nothing is on the disk (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
+A crash during a write leaves a frame with a bad checksum at the end of the log. That frame was never acknowledged, so
+it is quarantined. Corruption before the end is fatal, because other nodes rely on the frames after it. An intact frame
+that this version can't decode may come from a newer version, so the node does not start. Inconsistent records are also
+fatal: the file's content is not trusted.
+
+Opening the log copies it to a new file. After a failed fsync, Linux marks the pages clean, so a second fsync of the
+same file succeeds although nothing is on disk (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
 """
 
 import logging
@@ -39,23 +43,18 @@ from appliance.raft.messages import End, Entry, Hash, Index, LogPoint, QuorumCer
 from appliance.raft.snapshot import Compaction, PersistedLog, Snapshot, decode_snapshot, encode_snapshot
 from appliance.storage.files import lock_folder, state_error, unreadable_name, write_atomically, write_fully
 
-# Frames for records in a file, by which an unfinished write at the end differs from damage.
-#
-# A frame is a header (magic, length, CRC-32 of length and payload) and a payload. Frames are only ever appended.
-
-
 _HEADER = struct.Struct("<4sII")
 _MAGIC = b"P2L1"
 _FAMILY = _MAGIC[:3]
 
 
 def frame(payload: bytes) -> bytes:
-    """Return a payload in its frame."""
+    """Prefix a payload with its frame header."""
     return _HEADER.pack(_MAGIC, len(payload), _checksum(payload)) + payload
 
 
 def parse(content: bytes, position: int) -> tuple[bytes | None, int]:
-    """Return the payload of the frame at ``position`` and where the frame ends; None if it isn't whole."""
+    """Return the payload and end offset of the frame at ``position``. The payload is None if it is not intact."""
     start = position + _HEADER.size
     if start > len(content):
         return None, position
@@ -67,15 +66,15 @@ def parse(content: bytes, position: int) -> tuple[bytes | None, int]:
 
 
 def is_of_another_version(content: bytes, position: int) -> bool:
-    """Tell whether the frame at ``position`` has another format number, so that only another version can read it."""
+    """Return whether the frame at ``position`` has a different format version than this code can read."""
     magic = content[position : position + len(_MAGIC)]
     return magic != _MAGIC and magic.startswith(_FAMILY) and magic[len(_FAMILY) :].isdigit()
 
 
 def is_torn(content: bytes, position: int) -> bool:
-    """Tell whether an unfinished write can have left the bytes from ``position`` on. Otherwise they are damaged.
+    """Return whether the bytes from ``position`` on can be a torn write, as opposed to corruption.
 
-    After an unfinished write, there is never a whole frame.
+    A torn write is never followed by an intact frame.
     """
     following = content.find(_MAGIC, position + 1)
     while following >= 0:
@@ -97,13 +96,14 @@ class _Vote(_Written, frozen=True, tag="vote"):
     term: Term
     voted_for: NodeName | None
     risen: QuorumCertificate | None = None
+    """The quorum certificate that justifies the term."""
 
 
 class _Begins(_Written, frozen=True, tag="begins"):
     after: Index
     term: Term
     chain: Hash = b""
-    """Empty if version 0.1 wrote this."""
+    """The chain hash. Empty in records written by version 0.1."""
 
     @property
     def start(self) -> LogPoint:
@@ -123,14 +123,14 @@ class _Committed(_Written, frozen=True, tag="commit"):
 
 
 class _Proven(_Written, frozen=True, tag="proven"):
-    """The latest proven mark, and the entries up to it; see ``HardState``."""
+    """The latest prepared point and the entries that lead to it; see ``HardState``."""
 
     proof: QuorumCertificate
     entries: tuple[Entry, ...]
 
     @property
     def leads_to_mark(self) -> bool:
-        """Whether the entries have no gap and end at the mark. They are empty if the mark was committed before."""
+        """Whether the entries are contiguous and end at the prepared point. Empty if it was already committed."""
         mark = self.proof.claim.mark
         first = mark.index - len(self.entries) + 1
         follow = [entry.index for entry in self.entries] == list(range(first, mark.index + 1))
@@ -138,13 +138,13 @@ class _Proven(_Written, frozen=True, tag="proven"):
 
 
 class _Signed(_Written, frozen=True, tag="signed"):
-    """Facts about the other nodes; see ``HardState``."""
+    """The highest prepared point that each member has signed; see ``HardState``."""
 
     signed: dict[NodeName, End]
 
 
 class _Remembered(_Written, frozen=True, tag="remembered"):
-    """Facts about the other logs, from version 0.1. Not used, because they have no proofs."""
+    """A legacy record of version 0.1 about other nodes' logs. Ignored, because it is not backed by signatures."""
 
     held: dict[NodeName, End]
     lacks: End
@@ -158,18 +158,18 @@ _roll_decoder = msgspec.msgpack.Decoder(VoterHistory)
 _log = logging.getLogger(__name__)
 _MEND = (
     "don't restore an old copy: remove this node from the cluster (p2pfl-node member remove, on another one), empty "
-    "its state folder, set cluster.join = true, start it, and add it again (p2pfl-node member add) "
+    "its state directory, set cluster.join = true, start it, and add it again (p2pfl-node member add) "
     '(docs/operate.md, "Replace a disk or a damaged state folder")'
 )
 
 
 class ConsensusLog:
-    """The durable state of consensus, in one folder. Blocks on the disk: don't call it in the event loop.
+    """The durable consensus state in one directory. It does blocking I/O, so don't call it on the event loop.
 
     Attributes:
-        hard_state, kept: the durable state when the folder was opened. Later saves do not change them.
+        hard_state, recovered: the hard state and the log that were found on opening. Later saves do not update them.
 
-    Raises StateError if the folder can't be used, is used by another process, or is damaged.
+    Raises StateError if the directory is inaccessible, locked by another process, or corrupt.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -189,7 +189,7 @@ class ConsensusLog:
             proof, entries = (None, ()) if found.proven is None else (found.proven.proof, found.proven.entries)
             roll = self._read_roll()
             if proof is not None and roll is None:
-                raise StateError(f"{folder / 'voters'} is missing or empty beside a log with signatures; {_MEND}")
+                raise StateError(f"{folder / 'voters'} is missing or empty, but the log has signatures; {_MEND}")
             self._saved = self.hard_state = HardState(
                 self._vote.term,
                 self._vote.voted_for,
@@ -216,10 +216,10 @@ class ConsensusLog:
         truncate_from: Index | None,
         entries: Sequence[Entry],
     ) -> None:
-        """Make a ``Ready``'s changes durable, in their order, before this returns.
+        """Persist the changes of a ``Ready`` in order. They are durable when this returns.
 
-        Raises StateError if the disk fails. Then the end of the file is unknown, so all later saves raise the error
-        again, until the folder is opened anew.
+        Raises StateError on an I/O error. The state of the file's tail is then unknown, so every later save raises the
+        same error until the log is reopened.
         """
         if self._failed is not None:
             raise self._failed
@@ -243,7 +243,7 @@ class ConsensusLog:
             raise
 
     def close(self) -> None:
-        """Release the folder."""
+        """Close the log and release the directory lock."""
         if self._handle is not None:
             os.close(self._handle)
             self._handle = None
@@ -263,7 +263,7 @@ class ConsensusLog:
         content = _read(path)
         if not content:
             if _read(self._folder / "log"):
-                raise StateError(f"{path} is missing or empty beside a log; {_MEND}")
+                raise StateError(f"{path} is missing or empty, but a log exists; {_MEND}")
             return _Vote(0, None)
         match _parse(path, content, 0):
             case (_Vote() as vote,), end if end == len(content):
@@ -295,7 +295,7 @@ class ConsensusLog:
             raise _unreadable(path, 0) from None
 
     def _reconciled(self, snapshot: Snapshot | None, found: "_Replay") -> PersistedLog:
-        """Combine snapshot and log, which a crash may have left in different states."""
+        """Reconcile the snapshot and the log, which a crash may have left out of step."""
         if found.start.index > (0 if snapshot is None else snapshot.index):
             raise StateError(
                 f"{self._folder / 'snapshot'} is missing or older than the log, which begins after entry "
@@ -306,7 +306,7 @@ class ConsensusLog:
         if snapshot is not None and kept is not whole and not found.can_give_way_to(snapshot):
             raise StateError(
                 f"{self._folder / 'snapshot'}, which ends with entry {snapshot.index} of term {snapshot.term}, "
-                f"contradicts {self._folder / 'log'}, of which entry {found.committed} is committed; {_MEND}"
+                f"conflicts with {self._folder / 'log'}, in which entry {found.committed} is committed; {_MEND}"
             )
         return kept
 
@@ -316,20 +316,19 @@ class ConsensusLog:
             self._vote = vote
 
     def _rewrite(self, compaction: Compaction, hard_state: HardState) -> None:
-        """Replace the log by a new file that begins after ``compaction.start``, and append to that from now on."""
+        """Replace the log with a new file that starts after ``compaction.start``. Later saves append to it."""
         start = compaction.start
         records: list[_Record] = [_Begins(start.index, start.term, start.chain)]
         records += [_Appended(entry) for entry in compaction.entries]
         self._replace(_frame((*records, *_changes(HardState(), hard_state))))
 
     def _write_anew(self, found: "_Replay") -> None:
-        """Copy the log's whole frames into a new file, and append to that from now on."""
+        """Copy the log's intact frames to a new file, and quarantine a torn tail. Later saves append to the copy."""
         if found.torn:
             aside = unreadable_name(self._folder / "log")
             write_atomically(aside, found.torn)
             _log.warning(
-                "the last %d bytes of %s are not whole, as after a power loss in the middle of a write; they are kept "
-                "as %s",
+                "the last %d bytes of %s are incomplete, as after a power loss during a write; they were moved to %s",
                 len(found.torn),
                 self._folder / "log",
                 aside.name,
@@ -348,7 +347,7 @@ class ConsensusLog:
         self._handle = handle
 
     def _append(self, content: bytes) -> None:
-        assert self._handle is not None  # noqa: S101 - it is open between start and close
+        assert self._handle is not None  # noqa: S101 - open from __init__ until close
         try:
             write_fully(self._handle, content)
             os.fdatasync(self._handle)
@@ -357,14 +356,14 @@ class ConsensusLog:
 
 
 class _Replay:
-    """The content of a log file, except a torn end.
+    """The state obtained by replaying a log file, excluding a torn tail.
 
     Attributes:
-        start: the entry after which the file begins.
-        whole, torn: the bytes of the whole frames, and those at the end that an unfinished write left.
+        start: the entry after which the file starts.
+        intact, torn: the bytes of the intact frames, and those of the torn tail.
 
     Args:
-        replaced: there is a snapshot, so the file was replaced atomically, and its first frame can't be a torn write.
+        has_snapshot: if true, the file was replaced atomically, so its first frame can't be a torn write.
     """
 
     def __init__(self, path: Path, *, replaced: bool) -> None:
@@ -375,7 +374,7 @@ class _Replay:
         self.signed = _Signed({})
         self._length = 0
         if replaced and not path.exists():
-            raise StateError(f"{path} is missing beside a snapshot; {_MEND}")
+            raise StateError(f"{path} is missing, but a snapshot exists; {_MEND}")
         content = _read(path)
         while self._length < len(content):
             records, end = _parse(path, content, self._length)
@@ -384,7 +383,7 @@ class _Replay:
                 break
             try:
                 if records is None or not all(map(self._take, records)):
-                    raise StateError(f"{path} is damaged at byte {self._length}; {_MEND}")
+                    raise StateError(f"{path} is corrupt at byte {self._length}; {_MEND}")
             except RemoteError:
                 raise _unreadable(path, self._length) from None
             self._length = end
@@ -392,11 +391,11 @@ class _Replay:
 
     @property
     def committed(self) -> Index:
-        """The last entry that the file shows as committed. Entries before its start are always committed."""
+        """The highest index that the file records as committed. Entries before its start are always committed."""
         return max(self.start.index, self.commit)
 
     def can_give_way_to(self, snapshot: Snapshot) -> bool:
-        """Tell whether a snapshot that contradicts the entries may replace them: no committed entry may be lost."""
+        """Return whether a conflicting snapshot can replace the entries without losing a committed one."""
         return snapshot.index > self.committed and snapshot.term >= self._term_at(self.committed)
 
     def _term_at(self, index: Index) -> Term:
@@ -404,9 +403,9 @@ class _Replay:
         return self.start.term if index == start else self.entries[index - start - 1].term
 
     def _take(self, record: _Record) -> bool:
-        """Apply the next record; return False if it contradicts the records before.
+        """Apply the next record. Return False if it is inconsistent with the earlier records.
 
-        Raises RemoteError if an entry's content is not valid for its kind.
+        Raises RemoteError if an entry's payload is invalid for its kind.
         """
         last = self.start.index + len(self.entries)
         match record:
@@ -432,7 +431,7 @@ class _Replay:
 
 
 def _changes(saved: HardState, state: HardState) -> list[_Record]:
-    """Return the records that turn the saved state into the new one, without entries."""
+    """Return the records, other than log entries, that turn the saved hard state into the new one."""
     records: list[_Record] = [_Committed(state.commit)] if state.commit != saved.commit else []
     if state.proof is not None and state.proof != saved.proof:
         records.append(_Proven(state.proof, state.entries))
@@ -446,9 +445,9 @@ def _frame(records: _Records) -> bytes:
 
 
 def _parse(path: Path, content: bytes, position: int) -> tuple[_Records | None, int]:
-    """Return the records of the frame at ``position`` and where the frame ends; None if it isn't whole.
+    """Return the records and end offset of the frame at ``position``. The records are None if it is not intact.
 
-    Raises StateError if the frame is whole but this version can't read it.
+    Raises StateError if the frame is intact but this version can't decode it.
     """
     payload, end = parse(content, position)
     if payload is None:
@@ -462,9 +461,9 @@ def _parse(path: Path, content: bytes, position: int) -> tuple[_Records | None, 
 
 
 def _read_frame(path: Path) -> bytes | None:
-    """Return the payload of a file that consists of one frame; None if the file is missing or empty.
+    """Return the payload of a single-frame file, or None if the file is missing or empty.
 
-    Raises StateError if it is damaged.
+    Raises StateError if it is corrupt.
     """
     content = _read(path)
     if not content:
@@ -478,13 +477,13 @@ def _read_frame(path: Path) -> bytes | None:
 def _damaged(path: Path, content: bytes) -> StateError:
     if is_of_another_version(content, 0):
         return _unreadable(path, 0)
-    return StateError(f"{path} is damaged; {_MEND}")
+    return StateError(f"{path} is corrupt; {_MEND}")
 
 
 def _unreadable(path: Path, position: int) -> StateError:
     return StateError(
         f"this version can't read the record at byte {position} of {path}: if a newer version of p2pfl-node ran here, "
-        "install that one again; nothing was changed"
+        "reinstall that version; nothing was changed"
     )
 
 

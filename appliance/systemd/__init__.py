@@ -1,1 +1,1 @@
-"""Notification and watchdog of systemd."""
+"""Integration with systemd: readiness notification, watchdog and journal logging."""

@@ -1,7 +1,7 @@
-"""Logs to the journal by its native protocol: an entry for each event, with fields for ``journalctl P2PFL_ROUND=12``.
+"""Structured logging to the systemd journal, with fields for queries such as ``journalctl P2PFL_ROUND=12``.
 
-Protocol: https://systemd.io/JOURNAL_NATIVE_PROTOCOL. It is only a datagram of lines, so no library is used: they need
-libsystemd's headers to build, or add fields of their own.
+Protocol: https://systemd.io/JOURNAL_NATIVE_PROTOCOL. An entry is just a datagram of lines, so no library is used: the
+available ones need libsystemd's headers to build, or add fields of their own.
 """
 
 import logging
@@ -15,33 +15,33 @@ from appliance.common.text_sanitizing import shown
 
 SOCKET = Path("/run/systemd/journal/socket")
 MESSAGE_LIMIT = 16_384
-"""The most bytes of an entry's text; longer ones are cut off. The journal accepts datagrams of some 200 kB."""
+"""Maximum size of a message in bytes; longer ones are truncated. The journal accepts datagrams of about 200 kB."""
 PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6, logging.DEBUG: 7}
-"""Syslog's priorities, see sd-daemon(3)."""
+"""Syslog priorities; see sd-daemon(3)."""
 
 Fields = Mapping[str, object]
 
 
 class PlainFormatter(logging.Formatter):
-    """Writes each event on one line, so that quoted text can't fake another one. A traceback has its own lines."""
+    """Formats each record as one line, so that quoted text can't forge a log line. Tracebacks stay multi-line."""
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - logging's own name
-        """Return the line."""
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
+        """Format the record with its message sanitized."""
         record.message = shown(record.message)
         return super().formatMessage(record)
 
-    def formatException(  # noqa: N802 - logging's own name
+    def formatException(  # noqa: N802 - overrides logging.Formatter
         self, ei: tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
     ) -> str:
-        """Return the traceback."""
+        """Format the traceback with each line sanitized."""
         return "\n".join(map(shown, super().formatException(ei).splitlines()))
 
 
 class JournalHandler(logging.Handler):
-    """Sends each record as one entry. It never waits for a slow or missing journal, because consensus must not wait.
+    """Sends each record as one journal entry. Never blocks on a slow or absent journal, which would stall consensus.
 
-    An entry has the fields that ``context`` returns (the node's present state). Names from ``ABOUT`` in the record's
-    ``extra`` (the subject of the line) replace them.
+    An entry carries the fields that ``context`` returns (the node's current state). Those listed in ``EXTRA_FIELDS``
+    can be overridden per record through ``extra``.
     """
 
     ABOUT = ("peer", "round", "term")
@@ -55,12 +55,12 @@ class JournalHandler(logging.Handler):
         self._lost = 0
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as trial:
             trial.connect(self._path)
-        # Not connected: after a restart, the journal listens on a new socket with the same name.
+        # Left unconnected: after a restart, the journal listens on a new socket at the same path.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Send one entry. Entries that the journal refuses are lost, and counted in the next one that it accepts."""
+        """Send one entry. Entries that the journal rejects are dropped, and their count is logged when it recovers."""
         try:
             if self._lost and self._send(self._entry(_lost(self._lost))):
                 self._lost = 0
@@ -70,7 +70,7 @@ class JournalHandler(logging.Handler):
             self.handleError(record)
 
     def _send(self, entry: bytes) -> bool:
-        """Send an entry; tell whether the journal has accepted it."""
+        """Send an entry and return whether the journal accepted it."""
         try:
             self._socket.sendto(entry, self._path)
         except OSError:
@@ -95,7 +95,7 @@ class JournalHandler(logging.Handler):
 
 
 def _lost(count: int) -> logging.LogRecord:
-    text = f"{count} line{'s' if count > 1 else ''} of this log did not reach the journal: it was busy, or away"
+    text = f"dropped {count} log line{'s' if count > 1 else ''}: the journal was busy or unavailable"
     return logging.makeLogRecord({"name": __name__, "levelno": logging.WARNING, "msg": text})
 
 
@@ -107,7 +107,7 @@ def _bounded(text: str) -> str:
 
 
 def _field(name: str, value: bytes) -> bytes:
-    """Return ``NAME=value``; or for a value with line ends, the form that has the length in front."""
+    """Encode a field as ``NAME=value``, or in the length-prefixed form if the value contains a newline."""
     if b"\n" in value:
         return name.encode() + b"\n" + struct.pack("<Q", len(value)) + value + b"\n"
     return name.encode() + b"=" + value + b"\n"

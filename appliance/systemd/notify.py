@@ -7,31 +7,31 @@ from sdnotify import SystemdNotifier
 from appliance.common.text_sanitizing import shown
 
 LONGEST = 1000
-"""The most letters of a status: up to 4,000 bytes in UTF-8. Systemd ignores messages of more than 4,096 bytes."""
+"""Maximum status length in characters: up to 4,000 bytes in UTF-8. systemd ignores messages over 4,096 bytes."""
 
 
 class Notifier:
-    """sd_notify(3), for Type=notify and WatchdogSec."""
+    """An sd_notify(3) client, for Type=notify and WatchdogSec."""
 
     def __init__(self) -> None:
-        # Without systemd, the library would make a socket, fail to connect it, and not close it.
+        # Without systemd, the library would create a socket, fail to connect, and leak it.
         self._notifier = SystemdNotifier() if "NOTIFY_SOCKET" in os.environ else None
         if self._notifier is not None:
-            self._notifier.debug = self._notifier.socket is not None  # so that it raises errors
+            self._notifier.debug = self._notifier.socket is not None  # makes the library raise errors
         self._last_status = ""
         microseconds = os.environ.get("WATCHDOG_USEC", "")
         self.watchdog_interval_s = int(microseconds) / 1e6 / 3 if microseconds.isdigit() else None
-        """How often to ping: three times as often as systemd demands; None if it doesn't watch the node."""
+        """The ping interval: a third of the watchdog timeout, or None if the watchdog is disabled."""
 
     def ready(self) -> None:
         """Tell systemd that the node is ready."""
         self._notify("READY=1")
         if self._notifier is not None:
-            # Later messages may get lost: neither the node nor its consensus may wait for a busy systemd.
+            # Later messages may be dropped: neither the node nor consensus may block on a busy systemd.
             self._notifier.socket.setblocking(False)
 
     def status(self, line: str) -> None:
-        """Show one line in ``systemctl status``. It is only sent if it is new, or if the last attempt failed."""
+        """Set the line in ``systemctl status``. It is sent only if it has changed, or if the last attempt failed."""
         if line != self._last_status and self._notify(f"STATUS={shown(line)}"[:LONGEST]):
             self._last_status = line
 
@@ -44,7 +44,7 @@ class Notifier:
         self._notify("STOPPING=1")
 
     def _notify(self, state: str) -> bool:
-        """Send a message; return False if it must be sent again."""
+        """Send a message. Return False if it needs to be retried."""
         if self._notifier is None:
             return True
         try:
