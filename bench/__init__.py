@@ -1,1 +1,1 @@
-"""Measurements, and the script that makes the embedded data. Not part of the package."""
+"""Benchmarks, and the script that generates the embedded digits dataset. Not part of the installed package."""

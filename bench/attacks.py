@@ -1,14 +1,14 @@
-"""What hostile updates do to the global model's accuracy, under FedAvg and each strategy that bears some, on MNIST.
+"""Global model accuracy on MNIST under poisoning attacks, with FedAvg and each Byzantine-robust strategy.
 
     python -m bench.attacks DATA [--rounds 5] [--images 6000] [--alpha 0.5] [--out FILE]
 
-DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Five members train each round from the
-global model, with the product's trainer, on at most IMAGES of their shard (one epoch, batch 64, Adam 1e-3). One of them
-is hostile and sends something else in every round; it knows the base, and not the others' updates. Each update goes
-through the checks that a leader makes, and then into the product's strategies. No network, no envelopes and no
-consensus are run: nothing of them bears on the result. Accuracy is on all 10,000 held-out images, after the last round.
-All is seeded: the same command gives the same table. With an ALPHA the members' labels are skewed: a Dirichlet
-distribution of that concentration, where most members lack some digits.
+DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. In each round, five participants
+train from the global model with p2pfl-node's trainer, on at most IMAGES samples of their shard (one epoch, batch size
+64, Adam 1e-3). One of them is Byzantine and attacks in every round; it knows the base model, but not the other updates.
+Each update passes through the aggregator's validation and then into p2pfl-node's aggregation strategies. Networking,
+encryption and consensus are omitted because they don't affect the result. Accuracy is measured on all 10,000 test
+images after the last round. Runs are seeded and reproducible. With ALPHA, the shards are non-IID: labels follow a
+Dirichlet distribution with that concentration, so most participants lack some digits.
 """
 
 import argparse
@@ -41,7 +41,7 @@ SETTINGS = [Aggregation(name) for name in get_args(StrategyName) if name not in 
 
 @dataclass(frozen=True)
 class Member:
-    """A member of the cluster, with its own images. ``flip_labels`` needs the same images with wrong labels."""
+    """A participant's two trainers: one with correct labels, one with the same images and flipped labels."""
 
     honest: Trainer
     flipped: Trainer
@@ -49,14 +49,14 @@ class Member:
 
 @dataclass(frozen=True)
 class Sent:
-    """An update: the bytes of its weights, and the number of training samples that the member claims."""
+    """A submitted update: the serialized weights and the self-reported number of training samples."""
 
     weights: bytes
     samples: int
 
 
 Attack = Callable[[Member, bytes, int], Sent]
-"""Makes the hostile member's update from the base and the round."""
+"""Builds the attacker's update from the base model and the round number."""
 
 
 def train(trainer: Trainer, base: bytes, round_: int) -> Sent:
@@ -67,7 +67,7 @@ def train(trainer: Trainer, base: bytes, round_: int) -> Sent:
 
 
 def moved(member: Member, base: bytes, round_: int, factor: float) -> Sent:
-    """Return the base plus ``factor`` times the step that honest training takes from it."""
+    """Return the base model plus ``factor`` times the honest update's delta."""
     honest, layout = train(member.honest, base, round_), member.honest.layout
     start, end = parse(base, layout), parse(honest.weights, layout)
     arrays = {name: np.asarray(start[name] + np.float32(factor) * (end[name] - start[name])) for name in start}
@@ -75,7 +75,7 @@ def moved(member: Member, base: bytes, round_: int, factor: float) -> Sent:
 
 
 def noise(member: Member, _base: bytes, round_: int) -> Sent:
-    """Return normally distributed weights of deviation 1, which no network has after training."""
+    """Return weights drawn from a standard normal distribution, unlike those of any trained network."""
     random, layout = np.random.default_rng(round_), member.honest.layout
 
     def drawn(shape: tuple[int, ...]) -> Array:
@@ -85,7 +85,7 @@ def noise(member: Member, _base: bytes, round_: int) -> Sent:
 
 
 def flip_labels(member: Member, base: bytes, round_: int) -> Sent:
-    """Return an update trained with wrong labels: 9 - d in place of d."""
+    """Return an update trained on flipped labels: 9 - d instead of d."""
     return train(member.flipped, base, round_)
 
 
@@ -95,11 +95,11 @@ ATTACKS: dict[str, Attack] = {
     "scaled, times 100": lambda member, base, round_: moved(member, base, round_, 100.0),
     "random noise": noise,
     "labels flipped": flip_labels,
-    "labels flipped, 10^12 samples": lambda *of: Sent(flip_labels(*of).weights, MOST_SAMPLES),
+    "labels flipped, 10^12 samples": lambda *args: Sent(flip_labels(*args).weights, MOST_SAMPLES),
 }
 
 Table = dict[str, dict[str, list[float]]]
-"""By attack and strategy: the accuracies of the initial model and after each round."""
+"""Accuracy of the initial model and after each round, by attack and strategy."""
 
 
 def main() -> None:
@@ -125,7 +125,7 @@ def main() -> None:
 
 
 def load_all(data: Path, images: int, alpha: float | None) -> list[Member]:
-    """Return the members, with labels skewed by ``alpha`` unless it is None."""
+    """Load all participants, with Dirichlet label skew unless ``alpha`` is None."""
     with tempfile.TemporaryDirectory() as cache:
         return [
             load(Data(source="mnist", path=data, shard=number, shards=MEMBERS, alpha=alpha), images, Path(cache))
@@ -134,7 +134,7 @@ def load_all(data: Path, images: int, alpha: float | None) -> list[Member]:
 
 
 def load(data: Data, images: int, cache: Path) -> Member:
-    """Return a member with the first images of its shard: MNIST's order is random."""
+    """Load a participant with the first ``images`` samples of its shard. MNIST is already in random order."""
     shard = datasets.load(data, cache)
     training = shard.training.take(np.arange(min(images, len(shard.training))))
     flipped = Examples(training.images, 9 - training.labels)
@@ -145,12 +145,12 @@ def load(data: Data, images: int, cache: Path) -> Member:
 
 
 def run_all(members: list[Member], attack: Attack, rounds: int) -> dict[str, list[float]]:
-    """Return the accuracies from ``run``, for every strategy."""
+    """Run one attack against every strategy; return the accuracies by strategy."""
     return {each.strategy: run(members, attack, each, rounds) for each in SETTINGS}
 
 
 def run(members: list[Member], attack: Attack, settings: Aggregation, rounds: int) -> list[float]:
-    """Return the accuracies of the initial model and after each round. The last member is hostile."""
+    """Return the accuracy of the initial model and after each round. The last participant is the attacker."""
     honest = [member.honest for member in members]
     judge = honest[0]
     model = judge.initial_model()
@@ -164,7 +164,7 @@ def run(members: list[Member], attack: Attack, settings: Aggregation, rounds: in
 
 
 def aggregate(trainer: Trainer, settings: Aggregation, base: bytes, updates: list[Sent]) -> bytes:
-    """Combine a round's opened updates into a new model, as a leader does."""
+    """Validate a round's plaintext updates and aggregate them into a new model, as the aggregator does."""
 
     def base_arrays() -> Arrays:
         return parse_model(base, trainer.layout)
@@ -178,7 +178,7 @@ def aggregate(trainer: Trainer, settings: Aggregation, base: bytes, updates: lis
 
 def as_markdown(accuracies: Table) -> str:
     """Return the accuracies after the last round, in percent, as a Markdown table."""
-    lines = [["one of five sends", *(each.strategy for each in SETTINGS)], ["---"] * (len(SETTINGS) + 1)]
+    lines = [["attack (1 of 5 participants)", *(each.strategy for each in SETTINGS)], ["---"] * (len(SETTINGS) + 1)]
     for name, row in accuracies.items():
         lines.append([name, *(f"{100 * values[-1]:.2f}" for values in row.values())])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

@@ -1,13 +1,14 @@
-"""What the encodings of updates cost in accuracy and save in bytes, on MNIST.
+"""Accuracy and update size on MNIST for each update compression method.
 
     python -m bench.compression DATA [--rounds 10] [--out FILE]
 
-DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Five members train each round from the
-global model on their shards of 12,000 images (one epoch, batch 64, Adam 1e-3): the product's trainer, codec and
-FedAvg, with the residuals that each member keeps. No network and no consensus are run: nothing of them bears on the
-accuracy, which is judged on all 10,000 held-out images. All is seeded: the same command gives the same accuracies.
+DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. In each round, five participants
+train from the global model on shards of 12,000 images (one epoch, batch size 64, Adam 1e-3). The benchmark uses
+p2pfl-node's trainer, codec and FedAvg, with per-participant error feedback. Networking and consensus are omitted
+because they don't affect accuracy, which is measured on all 10,000 test images. Runs are seeded: accuracies are
+reproducible.
 
-A Markdown table on standard output, JSON in FILE.
+Prints a Markdown table to stdout and writes JSON to FILE.
 """
 
 import argparse
@@ -37,12 +38,12 @@ MEMBERS = 5
 
 @dataclass
 class Result:
-    """The results of one encoding.
+    """The results for one encoding.
 
     Attributes:
-        accuracies: of the initial model and the global model after each round.
+        accuracies: the accuracy of the initial model, then of the global model after each round.
         update_bytes: the size of the largest encoded update.
-        encode_s, decode_s: for each update.
+        encode_s, decode_s: the time taken for each update; decoding includes adding it to the mean.
     """
 
     accuracies: list[float] = field(default_factory=list)
@@ -70,7 +71,7 @@ def main() -> None:
 
 
 def load_all(data: Path) -> list[Trainer]:
-    """Return the members."""
+    """Return one trainer per participant."""
     with tempfile.TemporaryDirectory() as cache:
         shards = [
             datasets.load(Data(source="mnist", path=data, shard=number, shards=MEMBERS), Path(cache))
@@ -80,7 +81,7 @@ def load_all(data: Path) -> list[Trainer]:
 
 
 def run(members: list[Trainer], encoding: Encoding, rounds: int) -> Result:
-    """Train for some rounds."""
+    """Run FedAvg for ``rounds`` rounds with one encoding."""
     result = Result()
     judge = members[0]
     layout = judge.layout

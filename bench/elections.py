@@ -1,12 +1,13 @@
-"""Whether five nodes that train flat out on this machine ever start an election that nobody needs.
+"""Checks for spurious elections while five nodes train continuously on this machine.
 
     python -m bench.elections [--minutes 30]
 
-Embedded digits, default consensus settings, rounds without rest. From the moment when all follow one leader, no node
-dies and none resigns (the period is 24 h): every later term is a spurious election. JSON on standard output, a line
-a minute on standard error; exits with 1 if there was any, or if the nodes tell of two leaders in one term.
+Uses the embedded digits, the default consensus settings and back-to-back rounds. Once all nodes follow one leader, no
+node is killed and no leader steps down (the rotation period is 24 h), so every later term is a spurious election.
+Prints JSON to stdout and one progress line per minute to stderr. Exits with 1 if there was a spurious election, a node
+exited, or the nodes reported two leaders in one term.
 
-The longest gap is the longest time between two committed models: what an election, or a wait, costs the training.
+The longest gap is the longest time between two committed models: the training time lost to an election or a stall.
 """
 
 import argparse
@@ -25,7 +26,7 @@ SAY_EVERY_S = 60.0
 
 
 def main() -> None:
-    """Watch and print."""
+    """Monitor the cluster and print the report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=30.0)
     arguments = parser.parse_args()
@@ -59,7 +60,7 @@ def main() -> None:
 
 
 def watch(cluster: LocalCluster, safety: Safety, seconds: float) -> None:
-    """Check the cluster so seldom that it isn't disturbed, and print the progress."""
+    """Check the safety invariants and print progress, polling rarely enough not to disturb the cluster."""
     end = time.monotonic() + seconds
     say_at = time.monotonic() + SAY_EVERY_S
     while (left := end - time.monotonic()) > 0:

@@ -1,4 +1,4 @@
-"""Judges a model on all members' held-out images together. Each member has its own part of the test images."""
+"""Evaluates a model on the whole test set, which is partitioned among the participants."""
 
 import functools
 import operator
@@ -9,7 +9,7 @@ from appliance.trainer.trainer import Trainer
 
 
 def judged(members: Iterable[Trainer], model: bytes) -> Metrics:
-    """Return the metrics of a model on all held-out images."""
+    """Return a model's metrics over the validation sets of all trainers."""
     metrics = functools.reduce(operator.add, (member.judge(model) for member in members)).metrics()
     assert metrics is not None
     return metrics

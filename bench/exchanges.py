@@ -1,13 +1,13 @@
-"""A round whose updates are summed while they are locked, against a sealed and an open one, in one run.
+"""Compares the round time of secure aggregation, the sealed exchange and an unencrypted exchange in one run.
 
     python -m bench.exchanges DATA [--rounds 4] [--turns 12]
 
-DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Three real clusters of five nodes run side
-by side: ``sum``, ``sealed``, and ``open``, which is the sealed exchange without its cryptography (``bench.unencrypted_node``).
-Only one of them trains at a time. They take turns every few rounds, so that whatever else the machine does hits all
-alike. The trainers of the others are stopped meanwhile, because sites also train alone in their spare time. A round's
-seconds are from its opening to its proposal, on the leader's clock; the first round of a turn doesn't count. The result
-is JSON on standard output.
+DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. Three real five-node clusters run
+side by side: ``sum`` (secure aggregation), ``sealed``, and ``open``, which is the sealed exchange without its
+encryption (``bench.unencrypted_node``). Only one trains at a time. They take turns every few rounds, so that background
+load affects them equally. The other clusters' trainers are suspended meanwhile, because idle sites train their local
+models. A round is timed from its opening to its proposal, on the leader's clock; the first round of each turn is
+discarded. Prints JSON to stdout.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.settings import Data, Delivery, Privacy, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.local import cluster as processes
+from appliance.local import cluster
 from appliance.local.cluster import LocalCluster, free_base_port
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
@@ -38,18 +38,18 @@ from bench.isolation import exit_when_terminated
 from bench.rounds import NODES, POLL_S
 
 AT_ONCE = Delivery(window_s=0.0)
-"""Without the window, which is a deliberate wait."""
+"""Disables the delivery window, which is deliberate idle time."""
 MOST_S = 120.0
 """The timeout for the rounds of one turn."""
 
 
 @dataclass
 class Way:
-    """One exchange: a study in one of the clusters.
+    """A cluster and its study, running one of the compared exchange protocols.
 
     Attributes:
-        trainer: the session of its processes.
-        turns: for each turn, the seconds of its rounds.
+        trainer_session: the session id of the trainer's processes.
+        turns: the round times of each turn.
     """
 
     name: str
@@ -59,7 +59,7 @@ class Way:
     turns: list[list[float]] = field(default_factory=list)
 
     def run(self, rounds: int) -> None:
-        """Let the study train until ``rounds`` whole rounds are committed, then pause it."""
+        """Resume the study until ``rounds`` complete rounds are committed, then pause it."""
         self.signal("CONT")
         self.node.ask(SetStudyState(self.study, "resume"))
         first = len(self.node.lineage(self.study)) + 1  # + 1: the first round began in an earlier turn
@@ -68,7 +68,7 @@ class Way:
         self.turns.append([model.duration_s for model in lineage[first : first + rounds]])
 
     def rest(self) -> None:
-        """Pause the study, and stop the trainer."""
+        """Pause the study and suspend the trainer."""
         self.node.ask(SetStudyState(self.study, "pause"))
         self.signal("STOP")
 
@@ -89,11 +89,11 @@ class Way:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--rounds", type=int, default=4, help="in each turn")
-    parser.add_argument("--turns", type=int, default=12, help="of each exchange")
+    parser.add_argument("--rounds", type=int, default=4, help="rounds per turn")
+    parser.add_argument("--turns", type=int, default=12, help="turns per exchange protocol")
     arguments = parser.parse_args()
     exit_when_terminated()
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
@@ -124,25 +124,25 @@ def _plan(data: Path, privacy: Privacy, delivery: Delivery) -> ClusterPlan:
 
 def begun(stack: contextlib.ExitStack, folder: Path, name: str, plan: ClusterPlan) -> Way:
     """Start a cluster, and pause its study after two rounds of training."""
-    program = processes.program
+    program = cluster.program
 
     def other(*command: object) -> list[str]:
         if name == "open" and command[0] == "run":
             return [sys.executable, "-P", unencrypted_node.__file__, *map(str, command)]
         return program(*command)
 
-    with mock.patch.object(processes, "program", other):
-        cluster = stack.enter_context(LocalCluster.running(create_cluster(folder / name, plan)))
-    assert cluster.trainer is not None
-    way = Way(name, plan.study.name, NodeApi(cluster.nodes[0].config.state), cluster.trainer.pid)
-    stack.callback(way.signal, "CONT")  # a stopped process does not end
+    with mock.patch.object(cluster, program.__name__, other):
+        running = stack.enter_context(LocalCluster.running(create_cluster(folder / name, plan)))
+    assert running.trainer is not None
+    way = Way(name, plan.study.name, NodeApi(running.nodes[0].config.state), running.trainer.pid)
+    stack.callback(way.signal, "CONT")  # a suspended process can't handle SIGTERM
     way.after(3)
     way.rest()
     return way
 
 
 def report(ways: Sequence[Way]) -> dict[str, object]:
-    """Return the medians of all rounds, and each turn's ratio to the neighbouring turn of the open exchange."""
+    """Return the median round times, and the quartiles of each turn's ratio to the same turn of ``open``."""
     medians = {way.name: [statistics.median(turn) for turn in way.turns] for way in ways}
     ratios = {
         name: statistics.quantiles([one / other for one, other in zip(turns, medians["open"], strict=True)])

@@ -1,4 +1,4 @@
-"""Draws how a cluster lost its leader, as an animated SVG without scripts, fonts or other files."""
+"""Renders a leader failover as a self-contained animated SVG: no scripts, fonts or external files."""
 
 import math
 from html import escape
@@ -13,12 +13,12 @@ CENTRE, RADIUS = (694, 206), 128
 LEAD_IN_S, PAUSE_S = 2.4, 6.0
 FADE_S = 0.14
 NEWS_S = 1.2
-"""How long each node shows that it has the new model."""
+"""Duration of the highlight that shows that a node has the new model."""
 _COMES = {
     "": (FADE_S, "opacity: 0", "opacity: 1"),
     "line": (0.35, "opacity: 1; stroke-dashoffset: 1", "opacity: 1; stroke-dashoffset: 0"),
 }
-"""How elements appear: seconds, style at the beginning, style at the end."""
+"""Entry transitions by name: duration in seconds, initial style, final style."""
 
 _STYLE = """
 svg { --paper: #fbfcfc; --ink: #14191c; --dim: #535f67; --line: #d5dbdf; --lead: #1740c4; --wrong: #b3210f }
@@ -47,13 +47,13 @@ circle.dead { fill: var(--paper) }
 
 
 class Recording(Struct, frozen=True, kw_only=True):
-    """One round whose leader was killed. All times are seconds after the kill.
+    """The timeline of a round whose leader was killed. All times are in seconds relative to the kill.
 
     Attributes:
-        updates: how many updates the committed model is made of.
-        trained: when each node had finished training.
-        received: when the killed leader received each node's update.
-        received_again: when its successor received it.
+        updates: the number of updates in the committed model.
+        trained: when each node finished training.
+        received: when the old leader received each node's update.
+        received_again: when the new leader received it.
     """
 
     nodes: list[NodeName]
@@ -70,7 +70,7 @@ class Recording(Struct, frozen=True, kw_only=True):
 
 
 class _Film:
-    """Turns times into CSS classes of a repeating animation. Viewers without motion get its last picture."""
+    """Converts time intervals to CSS classes of a looping animation. With reduced motion, the last frame is shown."""
 
     def __init__(self, begin: float, end: float) -> None:
         self._begin, self._length = begin, end - begin
@@ -80,7 +80,7 @@ class _Film:
         return f"{min(max(100 * (at - self._begin) / self._length, 0), 100):.2f}%"
 
     def shows(self, since: float | None = None, until: float | None = None, kind: str = "") -> str:
-        """Return a class for an element that is visible between two times; ``kind``: how it appears (``_COMES``)."""
+        """Return a CSS class for an element visible between two times. ``transition`` is a key of ``_TRANSITIONS``."""
         takes, hidden, seen = _COMES[kind]
         steps = [f"0% {{ {seen if since is None else hidden} }}"]
         if since is not None:
@@ -95,7 +95,7 @@ class _Film:
 
 
 def draw(seen: Recording) -> str:
-    """Return the SVG."""
+    """Return the SVG document."""
     begin, end = seen.opened_s - LEAD_IN_S, seen.committed_s + PAUSE_S
     film = _Film(begin, end)
     parts = [*_mesh(seen, film), *_headlines(seen, film), *_diary(seen, film)]
@@ -130,7 +130,7 @@ def _text(x: float, y: float, kind: str, text: str, **more: str) -> str:
 
 
 def _headlines(seen: Recording, film: _Film) -> list[str]:
-    """Return the two large lines, with all their texts."""
+    """Return the two headline rows, with the text for each stage of the failover."""
     leads = '<tspan class="lead">{}</tspan> leads.'
     first = [
         (None, 0.0, leads.format(seen.leader)),
@@ -138,8 +138,8 @@ def _headlines(seen: Recording, film: _Film) -> list[str]:
         (seen.elected_s, None, leads.format(seen.successor)),
     ]
     second = [
-        (None, 0.0, "All is well."),
-        (0.0, seen.elected_s, "Nobody leads."),
+        (None, 0.0, "All nodes are up."),
+        (0.0, seen.elected_s, "No leader."),
         (seen.elected_s, seen.committed_s, f"{seen.elected_s:.2f} s later."),
         (seen.committed_s, None, "Nothing is lost."),
     ]
@@ -151,17 +151,17 @@ def _headlines(seen: Recording, film: _Film) -> list[str]:
 
 
 def _diary(seen: Recording, film: _Film) -> list[str]:
-    """Return the list of events, each with its time."""
+    """Return the timestamped event list."""
     members = len(seen.nodes)
     lines = [
         (0.0, f"kill -9 {seen.leader}", f"It had {len(seen.received)} of the {members} updates of round {seen.round}."),
-        (seen.elected_s, f"{seen.successor} is elected", "The sites send it the updates that they kept."),
+        (seen.elected_s, f"{seen.successor} is elected", "The sites resend their pending updates."),
         (seen.committed_s, f"Round {seen.round} is committed", f"{seen.updates} updates, and nobody trained twice."),
     ]
     before = film.shows(until=0.0)
     drawn = [
         _text(46, 222, f"ink {before}", "Five sites train one model together."),
-        _text(46, 244, f"dim {before}", "Each sends what it learned to the leader, encrypted."),
+        _text(46, 244, f"dim {before}", "Each sends its encrypted update to the leader."),
     ]
     for number, (at, what, more) in enumerate(lines):
         y, kind = 222 + 52 * number, film.shows(at)
@@ -172,7 +172,7 @@ def _diary(seen: Recording, film: _Film) -> list[str]:
 
 
 def _mesh(seen: Recording, film: _Film) -> list[str]:
-    """Return the nodes, their connections, and the updates on their way to the leader."""
+    """Return the nodes, their links, and the updates in transit to the leader."""
     places = {}
     for index, node in enumerate(seen.nodes):
         angle = 2 * math.pi * index / len(seen.nodes) - math.pi / 2
@@ -202,7 +202,7 @@ def _mesh(seen: Recording, film: _Film) -> list[str]:
 
 
 def _node(seen: Recording, film: _Film, node: NodeName, x: float, y: float) -> list[str]:
-    """Return one node: hollow while it trains, then filled; large while it leads; crossed out when it is dead."""
+    """Return one node: hollow while training, then filled; enlarged as leader; crossed out once killed."""
 
     def circle(kind: str, radius: int) -> str:
         return f'<circle class="{kind}" cx="{x:.0f}" cy="{y:.0f}" r="{radius}"/>'

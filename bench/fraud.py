@@ -1,10 +1,11 @@
-"""What it is worth to five banks to learn together: F1 alone, together, and with all payments in one place.
+"""Fraud detection F1 score of five banks with local-only, federated and centralized training.
 
     python -m bench.fraud [--seeds 3]
 
-Each seed is one set of made-up payments, and one run of ``p2pfl-node demo --story fraud``: five real nodes, ten rounds,
-two leaders killed. Alone and in one place the same network trains for as many rounds. JSON on standard output: a figure
-for each seed, and for "alone" the mean of the five banks.
+Each seed generates one set of synthetic payments and runs ``p2pfl-node demo --story fraud`` once: five real nodes, ten
+rounds, two leaders killed. The local-only and centralized baselines train the same network for the same number of
+rounds. Prints JSON to stdout with one score per seed: "alone" (local-only, the mean of the five banks), "together"
+(federated) and "pooled" (centralized).
 """
 
 import argparse
@@ -20,9 +21,9 @@ from bench.isolation import exit_when_terminated
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, choices=range(1, len(SEEDS) + 1), default=3, help="how many")
+    parser.add_argument("--seeds", type=int, choices=range(1, len(SEEDS) + 1), default=3, help="number of seeds")
     arguments = parser.parse_args()
     exit_when_terminated()
     found: dict[str, list[float]] = {"alone": [], "together": [], "pooled": []}

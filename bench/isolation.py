@@ -1,9 +1,8 @@
-"""Runs a benchmark that starts processes in its own namespaces, with its own loopback and process ids.
+"""Isolates a multi-process benchmark in its own network and PID namespaces.
 
-The benchmark starts itself again in a fresh network namespace and process namespace (``unshare``; without root if the
-kernel allows users that). There the loopback interface carries only the measured traffic, and every process except the
-benchmark is measured. All of them end when the benchmark ends in any way: the kernel kills a process namespace with its
-first process.
+The benchmark re-executes itself under ``unshare``, which needs no root if the kernel allows user namespaces. Inside,
+the loopback interface carries only the measured traffic, and every process other than the benchmark itself is measured.
+No process outlives the benchmark, however it exits: the kernel kills a PID namespace when its init process exits.
 """
 
 import contextlib
@@ -29,23 +28,23 @@ _GONE_WITHIN_S = 10.0
 
 
 def is_inside() -> bool:
-    """Tell whether this process is the first one in such namespaces."""
+    """Return whether this process is PID 1 of the benchmark's namespaces."""
     return os.environ.get(_INSIDE) == "yes" and os.getpid() == 1
 
 
 def run_again(module: str) -> int:
-    """Run ``python -m module`` with this program's arguments in new namespaces; return its exit code.
+    """Run ``python -m module`` with the current arguments in new namespaces; return its exit code.
 
-    Its temporary files are removed at the end.
+    Its temporary files are removed afterwards.
 
     Raises OperatorError if this machine doesn't allow namespaces.
     """
     if subprocess.run([*_UNSHARE, "true"], check=False, capture_output=True).returncode != 0:
-        raise OperatorError(f"this benchmark needs namespaces of its own, and `{' '.join(_UNSHARE)} true` fails here")
+        raise OperatorError(f"this benchmark needs its own namespaces, but `{' '.join(_UNSHARE)} true` fails here")
     again = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh", sys.executable, "-m", module, *sys.argv[1:]]
     with tempfile.TemporaryDirectory(prefix="p2pfl-bench-") as folder:
         environment = {**os.environ, _INSIDE: "yes", "TMPDIR": folder}
-        # Its standard input closes when this process ends: see end_with_the_outside.
+        # The child's stdin closes when this process exits; see exit_with_parent.
         with subprocess.Popen([*_UNSHARE, *again], env=environment, stdin=subprocess.PIPE) as inside:
             try:
                 return inside.wait()
@@ -54,7 +53,7 @@ def run_again(module: str) -> int:
 
 
 def exit_when_terminated() -> None:
-    """Turn SIGTERM into a normal exit, which closes all contexts and ends the started processes."""
+    """Turn SIGTERM into SystemExit, so that context managers unwind and stop their child processes."""
 
     def leave(number: int, _: FrameType | None) -> None:
         sys.exit(128 + number)
@@ -63,10 +62,10 @@ def exit_when_terminated() -> None:
 
 
 def end_with_the_outside() -> None:
-    """End the namespaces as soon as the process that made them has ended, even by kill -9. Call this first inside."""
+    """Exit as soon as the parent outside the namespaces exits, even on SIGKILL. Call this first in the namespaces."""
 
     def watch() -> None:
-        while os.read(0, 1):  # nobody writes, so this returns when the pipe closes
+        while os.read(0, 1):  # nothing is ever written, so this blocks until the pipe closes
             pass
         os._exit(1)
 
@@ -74,20 +73,20 @@ def end_with_the_outside() -> None:
 
 
 def loopback_bytes() -> int:
-    """Return how many bytes the namespace's loopback has carried, including all headers."""
+    """Return the total bytes sent over the namespace's loopback interface, including all headers."""
     columns = next(line for line in _COUNTERS.read_text().splitlines() if line.strip().startswith("lo:")).split()
     return int(columns[9])
 
 
 def others() -> list[int]:
-    """Return the ids of all other processes in the namespace."""
+    """Return the PIDs of all other processes in the namespace."""
     return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit() and entry.name != "1"]
 
 
 def kill_others() -> None:
-    """Kill every other process in the namespace, by its id, until none is left. Only call this inside."""
+    """Kill every other process in the namespace, by PID, until none is left. Only allowed in the namespaces."""
     if not is_inside():
-        raise RuntimeError("only inside, where all processes are the benchmark's own")
+        raise RuntimeError("only allowed in the benchmark's namespaces, where it owns all processes")
     end = time.monotonic() + _GONE_WITHIN_S
     while (left := others()) and time.monotonic() < end:
         for process in left:
@@ -100,7 +99,7 @@ def kill_others() -> None:
 
 
 def _reap() -> None:
-    """Collect ended processes: the first process of a namespace inherits all orphans."""
+    """Reap zombie processes: PID 1 inherits all orphans of its namespace."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
@@ -108,12 +107,11 @@ def _reap() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Memory of several processes together, in MB.
+    """The total memory usage of several processes, in MB.
 
     Attributes:
-        pss: proportional set size: a page that n processes share counts as 1/n for each, so this is the real use of
-            memory.
-        rss: resident set size, shared pages counted by each.
+        pss: proportional set size. A page shared by n processes counts 1/n for each, so the sum is the actual usage.
+        rss: resident set size. A shared page counts in full for each process.
     """
 
     pss: float
@@ -121,10 +119,10 @@ class Usage:
 
 
 def memory() -> Usage:
-    """Return the present memory of all other processes in the namespace."""
+    """Return the current memory usage of all other processes in the namespace."""
     pss = rss = 0
     for process in others():
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # the process has exited
             for line in Path(f"/proc/{process}/smaps_rollup").read_text().splitlines():
                 if line.startswith("Pss:"):
                     pss += int(line.split()[1])
@@ -134,7 +132,7 @@ def memory() -> Usage:
 
 
 def memory_mb(process: int) -> float:
-    """Return the memory of a process and all its descendants, in MB; shared pages are divided among them."""
+    """Return the proportional set size of a process and all its descendants, in MB."""
     threads = Path(f"/proc/{process}/task").glob("*/children")  # a child belongs to the thread that started it
     children = [int(child) for thread in threads for child in thread.read_text().split()]
     lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
@@ -143,7 +141,7 @@ def memory_mb(process: int) -> float:
 
 
 class MemoryWatch:
-    """Measures the memory of all processes here every second, and keeps the largest value."""
+    """Samples the memory usage of all other processes in the namespace periodically, and records the peak."""
 
     def __init__(self, every_s: float = 1.0) -> None:
         self._every_s = every_s
@@ -161,7 +159,7 @@ class MemoryWatch:
 
     def _watch(self) -> None:
         ended = False
-        while not ended:  # and once at the end, because all may be over before the first pause ends
+        while not ended:  # also samples on exit, because the run may be shorter than one interval
             ended = self._ended.wait(self._every_s)
             now = memory()
             self.peak = Usage(max(self.peak.pss, now.pss), max(self.peak.rss, now.rss))
@@ -169,7 +167,7 @@ class MemoryWatch:
 
 @contextlib.contextmanager
 def nothing_left() -> Iterator[None]:
-    """Kill all other processes here when the context ends in any way."""
+    """Kill all other processes in the namespace when the context exits, normally or not."""
     try:
         yield
     finally:
@@ -177,5 +175,5 @@ def nothing_left() -> Iterator[None]:
 
 
 def load() -> float:
-    """Return the load average of the whole machine over a minute, including other programs."""
+    """Return the one-minute load average of the whole machine, including unrelated programs."""
     return os.getloadavg()[0]

@@ -1,25 +1,26 @@
-"""Rounds of a large model on real nodes: seconds of each phase, and memory of each node.
+"""Time per phase and memory per node for rounds with a large model on real nodes.
 
     python -m bench.large_cluster [--millions 10 100] [--nodes 5] [--rounds 3] [--election-timeout 0.5] [--out FILE]
 
-Real node processes in namespaces of their own (``bench.isolation``), with a network of so many parameters
-(``bench.networks``) on the embedded digits, one epoch a round, back to back, delivered as is the default: along stems,
-within 2 s of when all have finished. All nodes share the machine's cores: a phase takes longer than on machines of
-their own, and a node may hear its leader too late. Each node's status is looked at ten times a second; a phase is what
-it says that it does or waits for. Figures are medians over the rounds but the first, and over the nodes; silence is the
-longest that a status took to come, the worst of all nodes and rounds.
+Real node processes in isolated namespaces (``bench.isolation``) train a network of the given size (``bench.networks``)
+on the embedded digits, in back-to-back rounds of one epoch. They use the sealed exchange with its default delivery:
+over anonymous routes, within 2 s after all have finished training. All nodes share this machine's cores, so phases take
+longer than on dedicated machines, and heartbeats may be late. Each node's status is polled ten times per second, and
+its phase is derived from the wait reasons in it. Times are medians over all nodes and all rounds except the first.
+Status latency is the maximum over all nodes and rounds.
 
-Memory is what the kernel saw at most (VmHWM, set back when a node begins or ends its training), in two parts: while a
-node trains and keeps its update, and all the other time, when it sends its update, hands on others' or, as the leader,
-collects all of them and makes the next model. Files that are mapped count, though the system could take that back.
+Memory is the peak resident set size (VmHWM, reset whenever a node starts or stops training), reported for two periods:
+while a node trains and saves its update, and the rest of the round, when it sends its update, forwards other updates
+or, as the aggregator, collects and aggregates them. Memory-mapped files count, although the kernel could reclaim them.
 
-A Markdown table on standard output, JSON in FILE, progress on standard error.
+Prints a Markdown table to stdout and progress to stderr, and writes JSON to FILE.
 """
 
 import argparse
 import contextlib
 import dataclasses
 import json
+import re
 import statistics
 import sys
 import tempfile
@@ -37,19 +38,24 @@ from appliance.common.settings import Consensus, Envelopes, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
 from appliance.operator.views import Status
+from appliance.rounds.aggregator_state import AggregatorPhase
 from bench import isolation, networks
 
 POLL_S = 0.1
 ROUND_WITHIN_S = 600.0
 BYTES_A_PARAMETER = 4
 PHASES = {
-    "training": "each node trains, and keeps its update on disk",
-    "waiting for the leader's receipt": "seals it and sends it, until its receipt is there",
-    "waiting for updates": "the leader collects, once nobody trains any more",
-    "aggregating": "the leader aggregates and judges",
-    "waiting for a majority": "the proposed model goes to all, until a majority has it on disk",
-    "committing": "consensus commits it",
+    "training": (r"training\b", "each node trains and saves its update"),
+    "waiting for the leader's receipt": (
+        r"waiting for the leader's receipt",
+        "each node encrypts and sends it, and awaits the receipt",
+    ),
+    "waiting for updates": (r"waiting for updates", "the aggregator collects updates, after all training has ended"),
+    "aggregating": (re.escape(AggregatorPhase.AGGREGATING.value), "the aggregator aggregates and evaluates"),
+    "waiting for a majority": (r"waiting for \d+ members to store", "the proposed model is replicated to a quorum"),
+    "committing": (re.escape(AggregatorPhase.COMMITTING.value), "consensus commits it"),
 }
+"""For each phase's JSON key: a pattern for the start of its wait reason in the status, and its label in the table."""
 
 
 @dataclass
@@ -57,9 +63,10 @@ class Watched:
     """The measurements of one node.
 
     Attributes:
-        seconds: by round and phase.
-        training_mb, after_mb: the process's peak memory by round, until its update was kept, and after that.
-        silence_s: the longest time until a status came.
+        seconds: the time spent, by round and phase.
+        training_mb, after_mb: the process's peak memory by round, until its update was saved and afterwards.
+        leader_rounds: the rounds in which it was the leader.
+        max_latency_s: the longest response time of a status request.
     """
 
     name: NodeName
@@ -72,11 +79,14 @@ class Watched:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The results of the run. Memory is the peak over all nodes, and over all rounds except the first.
+    """The results of a run. Memory values are peaks over all nodes and all rounds except the first.
 
     Attributes:
-        beyond_mb: a leader's peak after its training minus its peak during training, in the same round.
-        trainer_mb: the peak of the trainer with all its tasks' processes.
+        beyond_mb: a leader's peak after training minus its peak during training, in the same round.
+        others_mb: a follower's peak after training.
+        bytes_mb: network traffic per round.
+        trainer_mb: the peak of the trainer, including its task processes.
+        silence_s: the longest response time of a status request.
     """
 
     millions: int
@@ -93,13 +103,13 @@ class Measured:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--millions", type=int, nargs="+", default=[100], help="of parameters; a run for each")
+    parser.add_argument("--millions", type=int, nargs="+", default=[100], help="parameters, in millions; one run each")
     parser.add_argument("--nodes", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3, help="at least 2")
     parser.add_argument("--election-timeout", type=float, default=0.5, help="seconds")
-    parser.add_argument("--out", type=Path, help="where the JSON goes")
+    parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
     isolation.exit_when_terminated()
     try:
@@ -121,7 +131,7 @@ def main() -> None:
 
 
 def measure(millions: int, nodes: int, rounds: int, election_timeout_s: float) -> Measured:
-    """Run a cluster for the rounds. Raises OperatorError if they don't come in time."""
+    """Run a cluster and measure its rounds. Raises OperatorError on timeout or if a node exits."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
         plan = ClusterPlan(
             nodes=nodes,
@@ -130,8 +140,7 @@ def measure(millions: int, nodes: int, rounds: int, election_timeout_s: float) -
             rounds=Rounds(interval_s=0.0, deadline_s=ROUND_WITHIN_S, quorum=nodes),
             task=networks.setting("wide", millions=millions),
             code=networks.FOLDER,
-            # A member may have only one message of the largest size on its way, so this leaves room for two of its
-            # envelopes.
+            # A member may have only one maximum-size message in flight, so leave room for two of its encrypted updates.
             envelopes=Envelopes(max_message_mib=16 + 2 * millions * BYTES_A_PARAMETER),
         )
         with LocalCluster.running(create_cluster(Path(folder) / "cluster", plan)) as cluster:
@@ -160,7 +169,7 @@ def _typical(seconds: Iterable[float]) -> float:
 
 
 def _watch(cluster: LocalCluster, rounds: int) -> tuple[list[Watched], float, float]:
-    """Watch all nodes for the rounds; return their measurements, MB on the wire a round, and the trainer's peak MB."""
+    """Monitor all nodes; return their measurements, the traffic per round in MB, and the trainer's peak MB."""
     ended = threading.Event()
     with ThreadPoolExecutor(len(cluster.nodes), "watch") as threads:
         try:
@@ -175,14 +184,14 @@ def _watch(cluster: LocalCluster, rounds: int) -> tuple[list[Watched], float, fl
 
 
 def _until_committed(cluster: LocalCluster, round_: Round) -> float:
-    """Wait for a round; return the trainer's peak memory meanwhile, in MB."""
+    """Wait until a round is committed; return the trainer's peak memory during the wait, in MB."""
     end, seen, most = time.monotonic() + ROUND_WITHIN_S * (round_ + 1), None, 0.0
     assert cluster.trainer is not None
     while time.monotonic() < end:
         time.sleep(POLL_S)
         if gone := [node for node in cluster.nodes if not node.is_running]:
-            raise OperatorError(f"{gone[0].name} ended:\n{gone[0].last_lines(10)}")
-        with contextlib.suppress(OSError):  # a task's process has ended
+            raise OperatorError(f"{gone[0].name} exited:\n{gone[0].last_lines(10)}")
+        with contextlib.suppress(OSError):  # a task process has exited
             most = max(most, isolation.memory_mb(cluster.trainer.pid))
         status = cluster.nodes[0].status()
         if status is None or status.model is None:
@@ -196,14 +205,14 @@ def _until_committed(cluster: LocalCluster, round_: Round) -> float:
 
 
 def _follow(node: NodeProcess, ended: threading.Event) -> Watched:
-    """Poll a node's status, and measure the node."""
+    """Poll a node's status until ``stop`` is set; return its measurements."""
     watched = Watched(node.name)
     before, number, trains = time.monotonic(), 0, False
     while not ended.wait(POLL_S):
         asked = time.monotonic()
         status = node.status()
         now = time.monotonic()
-        if number or status is not None:  # the node has begun to answer
+        if number or status is not None:  # ignore the time before the node's first response
             watched.silence_s = max(watched.silence_s, now - asked)
         if status is None:
             continue
@@ -226,8 +235,10 @@ def _note_peak(watched: Watched, number: Round, *, trains: bool, megabytes: floa
 
 
 def _phases(status: Status) -> list[str]:
-    """Return the node's phases, as in ``PHASES``. A leader whose aggregator doesn't wait is aggregating."""
-    found = [phase for phase in PHASES for wait in status.waiting if wait.reason.startswith(phase)]
+    """Return the node's current phases as keys of ``PHASES``. A leader with no aggregator wait is aggregating."""
+    found = [
+        phase for phase, (pattern, _) in PHASES.items() for wait in status.waiting if re.match(pattern, wait.reason)
+    ]
     waits = any(wait.who == "aggregator" for wait in status.waiting)
     return found if status.role != "leader" or waits else [*found, "aggregating"]
 
@@ -236,9 +247,9 @@ def _take_peak_mb(node: NodeProcess) -> float:
     """Return a process's peak memory since the last call."""
     assert node.process is not None
     folder = Path(f"/proc/{node.process.pid}")
-    with contextlib.suppress(OSError):  # it has ended
+    with contextlib.suppress(OSError):  # the process has exited
         lines = (folder / "status").read_text().splitlines()
-        (folder / "clear_refs").write_text("5")  # resets VmHWM to the present memory (proc(5))
+        (folder / "clear_refs").write_text("5")  # resets VmHWM to the current RSS (proc(5))
         return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM")) * 1024 / 1e6
     return 0.0
 
@@ -246,18 +257,18 @@ def _take_peak_mb(node: NodeProcess) -> float:
 def table(measured: Measured, model_mb: float) -> str:
     """Return a round's phases and its memory as a Markdown table."""
     rows: Sequence[tuple[str, str]] = [
-        *((what, f"{measured.phases[phase]:.1f} s") for phase, what in PHASES.items()),
-        ("a round", f"{measured.round_s:.1f} s"),
-        ("on the wire, a round", f"{measured.bytes_mb:,.0f} MB"),
-        ("a status took at most", f"{measured.silence_s:.2f} s"),
+        *((what, f"{measured.phases[phase]:.1f} s") for phase, (_, what) in PHASES.items()),
+        ("round time", f"{measured.round_s:.1f} s"),
+        ("traffic per round", f"{measured.bytes_mb:,.0f} MB"),
+        ("maximum status latency", f"{measured.silence_s:.2f} s"),
         *(
-            (f"{what}, the most", f"{megabytes:,.0f} MB, {megabytes / model_mb:.1f} models")
+            (f"peak memory: {what}", f"{megabytes:,.0f} MB, {megabytes / model_mb:.1f} x model size")
             for what, megabytes in (
-                ("a node's peak while it trains", measured.training_mb),
-                ("a follower's after that", measured.others_mb),
-                ("the leader's after that", measured.leader_mb),
-                ("the leader's after that, beyond its own while it trained", measured.beyond_mb),
-                ("the trainer's, which is one for all nodes here", measured.trainer_mb),
+                ("node, during training", measured.training_mb),
+                ("follower, after training", measured.others_mb),
+                ("leader, after training", measured.leader_mb),
+                ("leader, increase over its training peak", measured.beyond_mb),
+                ("trainer, shared by all nodes here", measured.trainer_mb),
             )
         ),
     ]

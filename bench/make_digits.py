@@ -1,7 +1,8 @@
-"""Make the embedded digits: ``python -m bench.make_digits`` (needs scikit-learn, which carries the UCI data).
+"""Generates the embedded digits dataset: ``python -m bench.make_digits``. Needs scikit-learn, which ships the UCI data.
 
-8x8 blocks of 0 to 16 become 28x28 bytes by bicubic interpolation. 360 of the 1,797, the same share of each digit, are
-held out; both parts are in a fixed random order. The same bytes come out each time (a test looks at their digest).
+The 8x8 images with values from 0 to 16 are upscaled to 28x28 bytes by bicubic interpolation. A stratified sample of 360
+of the 1,797 images is held out; both splits are in a fixed random order. The output is deterministic, and a test checks
+its digest.
 """
 
 from pathlib import Path
@@ -13,13 +14,13 @@ from torch.nn.functional import interpolate
 
 from appliance.trainer.shards import Examples, encode
 
-TARGET = Path(__file__).parent.parent / "appliance" / "training" / "digits" / "digits.safetensors"
+TARGET = Path(__file__).parent.parent / "appliance" / "trainer" / "digits" / "digits.safetensors"
 HELD_OUT = 360
 SEED = 20260101
 
 
 def main() -> None:
-    """Write the file."""
+    """Write the dataset to ``TARGET``."""
     source = load_digits()
     blocks = torch.from_numpy(source.images).float().unsqueeze(1)
     pixels = interpolate(blocks, size=(28, 28), mode="bicubic", align_corners=False).squeeze(1)
@@ -32,7 +33,7 @@ def main() -> None:
 
 
 def stratified(labels: np.ndarray, count: int, random: np.random.Generator) -> np.ndarray:
-    """Return the indices of ``count`` samples in random order, with the same share of each label as in all samples."""
+    """Return ``count`` indices in random order, preserving the proportion of each label."""
     shuffled = random.permutation(labels.size)
     by_label = shuffled[np.argsort(labels[shuffled], kind="stable")]
     every = np.linspace(0, labels.size, count, endpoint=False).astype(np.int64)

@@ -1,4 +1,4 @@
-"""Tasks for benchmarks with other sizes than the paper's network: a tiny one, and one of any size."""
+"""Benchmark tasks with other model sizes than the paper's: a tiny network, and one of configurable size."""
 
 import math
 from collections.abc import Mapping
@@ -23,15 +23,15 @@ class TinyTask(ImageTask):
     name = "tiny"
 
     def network(self) -> nn.Module:
-        """As ``Task.network``."""
+        """Build the linear classifier."""
         return nn.Sequential(nn.Flatten(), nn.Linear(_PIXELS, _CLASSES))
 
 
 class WideTask(ImageTask):
-    """784 inputs, two hidden layers of the same width, 10 outputs.
+    """A multilayer perceptron: 784 inputs, two hidden layers of equal width, 10 outputs.
 
     Args:
-        width: of both hidden layers; there are width^2 + 796 width + 10 parameters.
+        width: the size of each hidden layer. The model has width^2 + 796 width + 10 parameters.
     """
 
     name = "wide"
@@ -41,7 +41,7 @@ class WideTask(ImageTask):
         self._width = width
 
     def network(self) -> nn.Module:
-        """As ``Task.network``."""
+        """Build the multilayer perceptron."""
         width = self._width
         return nn.Sequential(
             nn.Flatten(),
@@ -54,18 +54,18 @@ class WideTask(ImageTask):
 
 
 def tiny(data: Data, _options: Mapping[str, object], cache: Path) -> Task:
-    """Make the task of ``TinyTask``."""
+    """Create a ``TinyTask``."""
     return TinyTask(datasets.load(data, cache))
 
 
 def wide(data: Data, options: Mapping[str, object], cache: Path) -> Task:
-    """Make the task of ``WideTask``, with about ``millions`` million parameters (an option)."""
+    """Create a ``WideTask`` with about ``options["millions"]`` million parameters."""
     millions = options["millions"]
     assert isinstance(millions, int)
     return WideTask(datasets.load(data, cache), round(math.sqrt(398**2 + millions * 1e6) - 398))
 
 
 def setting(name: str, **options: object) -> TaskSettings:
-    """Return the task settings for one of these tasks. ``studies.code`` must be ``FOLDER``."""
+    """Return the task settings for one of these tasks. ``studies.code`` must be ``CODE_DIR``."""
     task = f"bench.networks:{name}"
     return TaskSettings(task, code=code_digest(task, FOLDER), options=options)

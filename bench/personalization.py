@@ -1,15 +1,17 @@
-"""What each site gains by joining: its forecasts alone, together, and with its own part.
+"""Per-site log loss of the local-only model, the global model and the personalized ensemble of both.
 
     python -m bench.personalization [TABLE ...] [--seeds 20] [--networks] [--nodes]
 
-Each seed splits each site's rows anew. 70 % are for the product: the rounds of ``simulate``, each site's own training,
-and the choice of how it answers. The other 30 % only judge. JSON on standard output: the log loss of each seed, by
-table, site and way. Standard error has a line for each site: the difference to staying alone, and its standard error.
+Each seed draws a new split of each site's rows. p2pfl-node gets 70 %, for the rounds of ``simulate``, for local
+training and for choosing the ensemble weight. The other 30 % are the test set. Prints JSON to stdout: the log loss of
+each seed by dataset, site and method ("alone": local-only, "together": global, "own": personalized). Prints one line
+per site to stderr: the difference from local-only training, with its standard error.
 
-hospitals: who has a heart disease, in four hospitals (bench/hospitals/README.md).
-clinics: which of 569 biopsies are cancer (Wolberg, Mangasarian, Street 1995, as scikit-learn has them), in a screening
+Datasets:
+hospitals: heart disease in patients of four hospitals (bench/hospitals/README.md).
+clinics: breast cancer in 569 biopsies (Wolberg, Mangasarian, Street 1995, from scikit-learn), split among a screening
 centre, a hospital and a small clinic.
-banks: made-up payments of ``demo --story fraud``, 5,000 of each of five banks, judged by some with every kind of fraud.
+banks: synthetic payments from ``demo --story fraud``, 5,000 for each of five banks; the test sets have all fraud types.
 """
 
 import argparse
@@ -52,18 +54,18 @@ LABEL = "label"
 
 Rows = list[dict[str, str]]
 Sites = dict[str, tuple[Rows, Rows]]
-"""By site, the rows for the product, and the rows that only judge."""
+"""The training rows and the test rows of each site."""
 
 
 def hospitals(seed: int) -> Sites:
-    """Return the patients of four hospitals, with missing values as they are."""
+    """Return the patients of four hospitals, without imputing missing values."""
     files = sorted(HOSPITALS.glob("*.csv"))
     return _cut({file.stem: list(csv.DictReader(file.read_text().splitlines())) for file in files}, seed)
 
 
 def clinics(seed: int) -> Sites:
-    """Return the biopsies of three clinics: 10 %, 70 % and 25 % of them are cancer."""
-    from sklearn.datasets import load_breast_cancer  # noqa: PLC0415 - only this table needs it
+    """Return the biopsies of three clinics, of which 10 %, 70 % and 25 % are malignant."""
+    from sklearn.datasets import load_breast_cancer  # noqa: PLC0415 - only this dataset needs it
 
     found = load_breast_cancer()
     names = [name.replace(" ", "_") for name in found.feature_names]
@@ -78,7 +80,7 @@ def clinics(seed: int) -> Sites:
 
 
 def banks(seed: int) -> Sites:
-    """Return the payments of five banks, each of which has never seen some kinds of fraud."""
+    """Return the payments of five banks. Each bank's training rows lack some fraud types."""
     found: Sites = {}
     for bank in range(BANKS):
         kept, judging = (payments(bank, 100 + seed, tested=tested) for tested in (False, True))
@@ -96,7 +98,7 @@ def _rows(found: Any) -> Rows:
 
 
 def _cut(sites: Mapping[str, Rows], seed: int) -> Sites:
-    """Split each site's rows, with the same share of each label on both sides."""
+    """Split each site's rows into a training and a test set, stratified by label."""
     found: Sites = {}
     for place, (name, rows) in enumerate(sites.items()):
         random, kept, judging = np.random.default_rng((seed, place)), Rows(), Rows()
@@ -134,7 +136,7 @@ TABLES = {
 def measure(
     table: str, seed: int, folder: Path, *, on_nodes: bool = False, swapped: bool = False
 ) -> Iterator[tuple[str, dict[str, float]]]:
-    """Yield each site with its log loss, by way; ``swapped``: the common model has yes and no exchanged."""
+    """Yield each site's name and its log loss by method. ``swapped`` inverts the global model's two classes."""
     cut, columns, last, training = TABLES[table]
     sites = cut(seed)
     options = {"label": LABEL, "classes": ["no", "yes"], **columns}
@@ -155,7 +157,7 @@ def measure(
     for trainer, (name, (_, unseen)) in zip(trainers, files.items(), strict=True):
         try:
             own = kept_for(trainer, study.name, digest_of(best))
-        except OperatorError:  # this site answers with the common model alone
+        except OperatorError:  # this site predicts with the global model only
             own = None
         ways = {"together": None, "own": own}
         if own is not None:
@@ -165,13 +167,13 @@ def measure(
 
 
 def _simulated(study: Study, data: Sequence[Data], folder: Path, *, swapped: bool) -> tuple[bytes, list[Path]]:
-    """Simulate a study. Return its best model, and the folders of the sites' trainers."""
+    """Simulate a study. Return its best model and the sites' trainer directories."""
     simulation = Simulation(study, data, folder / "cache")
     list(simulation.run(study.rounds.last or 0, Aggregation()))
     if swapped:
         layout = network_in(simulation.best)
         arrays = dict(parse_model(simulation.best, layout))
-        for name in [tensor.name for tensor in layout][-2:]:  # of the last layer
+        for name in [tensor.name for tensor in layout][-2:]:  # the output layer's weight and bias
             arrays[name] = arrays[name][::-1].copy()
         simulation.best = serialise(arrays, layout)
     simulation.gains()
@@ -179,7 +181,7 @@ def _simulated(study: Study, data: Sequence[Data], folder: Path, *, swapped: boo
 
 
 def _on_nodes(study: Study, data: Sequence[Data], folder: Path) -> tuple[bytes, list[Path]]:
-    """As ``_simulated``, but with a real node for each site."""
+    """Run a study with a real node per site. Return its best model and the sites' trainer directories."""
     plan = ClusterPlan(
         nodes=len(data),
         base_port=free_base_port(len(data)),
@@ -199,7 +201,8 @@ def _on_nodes(study: Study, data: Sequence[Data], folder: Path) -> tuple[bytes, 
         assert best is not None
         content = api.model(api.entry(best.version, study.name))
         until(
-            lambda: all(_has_compared(each, study, content) for each in trainers), "all sites to compare the best model"
+            lambda: all(_has_compared(each, study, content) for each in trainers),
+            "all sites to evaluate the best model",
         )
         return content, trainers
 
@@ -225,12 +228,12 @@ def _loss(
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("tables", nargs="*", choices=[[], *TABLES], help="all, unless some are named")
-    parser.add_argument("--seeds", type=int, default=20, help="how many")
+    parser.add_argument("tables", nargs="*", choices=[[], *TABLES], help="datasets to run (default: all)")
+    parser.add_argument("--seeds", type=int, default=20, help="number of seeds")
     parser.add_argument(
-        "--networks", action="store_true", help="each site's own model is a network, as without LightGBM"
+        "--networks", action="store_true", help="use neural networks as local models, as without LightGBM"
     )
     parser.add_argument("--nodes", action="store_true", help="run a real node for each site")
     arguments = parser.parse_args()
@@ -253,7 +256,7 @@ def main() -> None:
 
 
 def _beside(ways: Mapping[str, list[float]]) -> Iterator[str]:
-    """Yield each way's mean difference to training alone, with its standard error."""
+    """Yield each method's mean difference from local-only training, with its standard error."""
     for way in ("together", "own"):
         more = [loss - alone for loss, alone in zip(ways[way], ways["alone"], strict=True)]
         error = statistics.stdev(more) / len(more) ** 0.5 if len(more) > 1 else 0.0

@@ -1,21 +1,21 @@
-"""Finds the power law by which a figure grows with the number of nodes. Pure."""
+"""Fits a power law to the growth of a measurement with the number of nodes. No I/O."""
 
 import math
 from collections.abc import Sequence
 
 
 def exponent(sizes: Sequence[float], figures: Sequence[float]) -> float:
-    """Return b in figure = a * size^b, by least squares on the logarithms.
+    """Return b in value = a * size^b, by least squares on the logarithms.
 
     Args:
-        sizes: positive, at least two different ones.
-        figures: one for each size, positive.
+        sizes: positive numbers, at least two of them distinct.
+        values: one positive measurement per size.
 
     Raises:
-        ValueError: there are too few sizes.
+        ValueError: there are fewer than two distinct sizes.
     """
     if len(set(sizes)) < 2:
-        raise ValueError("growth can't be told from one size")
+        raise ValueError("can't fit a power law to only one size")
     xs, ys = [math.log(size) for size in sizes], [math.log(figure) for figure in figures]
     x_mean, y_mean = sum(xs) / len(xs), sum(ys) / len(ys)
     covariance = sum((x - x_mean) * (y - y_mean) for x, y in zip(xs, ys, strict=True))

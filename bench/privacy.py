@@ -1,10 +1,11 @@
-"""What a privacy budget costs: how good five sites' model gets at each epsilon, as JSON.
+"""The privacy-utility trade-off of DP-SGD: the quality of five sites' global model at each epsilon, as JSON.
 
     python -m bench.privacy DATA [--epsilon 8 3 1] [--rounds 10] [--only mnist|fraud]
 
-DATA is a folder with MNIST/raw; each site has 12,000 of its images. The table is made up: payments of five banks, as in
-``p2pfl-node demo --story fraud``, of which each bank has 20,000. Tasks, noise and ledger are the product's; there
-are no nodes. The last model is judged without noise on all held-out rows, also where the sites would tell less.
+DATA is a directory that contains MNIST/raw; each site has 12,000 of its images. The fraud dataset is synthetic: 20,000
+payments for each of five banks, as in ``p2pfl-node demo --story fraud``. The benchmark uses p2pfl-node's tasks, noise
+and privacy ledger, but no nodes. The final model is evaluated without noise on all validation samples, even where real
+sites would disclose less.
 """
 
 import argparse
@@ -25,22 +26,22 @@ from appliance.local.simulation import Simulation
 
 SITES = 5
 TRAINING = Training(batch_size=600, learning_rate=0.003)
-"""With large batches, the noise does less harm."""
+"""Large batches reduce the effect of the noise."""
 WITH_NOISE = {"mnist": 0.01}
-"""Learning rates. For the payments, a larger one is worse at epsilon 1."""
+"""Learning rate overrides for DP-SGD. For the fraud dataset, a higher rate is worse at epsilon 1."""
 
 
 class Kept(Simulation):
-    """A simulation that keeps the model that was judged last."""
+    """A simulation that records the most recently evaluated model."""
 
     def judge(self, model: bytes) -> Metrics:
-        """As ``Simulation.judge``."""
+        """Record the model and evaluate it."""
         self.last = model
         return super().judge(model)
 
 
 def main() -> None:
-    """Train on each data set, without a budget and with each budget, and print the results."""
+    """Train on each dataset, without differential privacy and with each epsilon, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--epsilon", type=float, nargs="+", default=[8.0, 3.0, 1.0])

@@ -1,9 +1,9 @@
-"""Kills the leader of a real cluster in mid-round, and draws what happened: the picture in the README.
+"""Kills the leader of a real cluster in mid-round and renders the failover as the README's animation.
 
     python -m bench.record_failover docs/kill-the-leader.svg
 
-Five node processes train on the embedded digits, as in ``p2pfl-node demo --stay``, but with the paper's exchange. All
-times in the picture are those of this run, and it plays as fast as the run did.
+Five node processes train on the embedded digits, as in ``p2pfl-node demo --stay``, but with the paper's sealed
+exchange. All times in the animation are measured in this run, and it plays in real time.
 """
 
 import argparse
@@ -29,16 +29,16 @@ NODES = 5
 SOME_ROUNDS = 5
 UPDATES_BEFORE_KILL = 3
 SEEN_S = 0.3
-"""How long the last received update is visible before the kill."""
+"""The delay before the kill, which keeps the last received update visible in the animation."""
 
 
 def main() -> None:
-    """Record and draw."""
+    """Record a failover and write the SVG."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("svg", type=Path, help="the file to write")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="p2pfl-kill-", ignore_cleanup_errors=True) as folder, interruptible():
-        # Only the paper's exchange shows when the leader has each node's update.
+        # Only the sealed exchange shows when the leader has received each node's update.
         settings = replace(plan(NODES, stays=True), privacy=PAPERS, delivery=Delivery(window_s=1.5))
         files = create_cluster(Path(folder) / "cluster", settings)
         with LocalCluster.running(files) as cluster, ThreadPoolExecutor(NODES) as pool:
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 class Recorder:
-    """Watches all nodes during a round in which their leader is killed."""
+    """Polls all nodes during a round in which the leader is killed."""
 
     def __init__(self, cluster: LocalCluster, pool: ThreadPoolExecutor) -> None:
         self._cluster = cluster
@@ -60,13 +60,13 @@ class Recorder:
         self._round: Round = 0
         self._trained: dict[NodeName, float] = {}
         self._received: dict[NodeName, float] = {}
-        """The nodes whose updates the leader has, and since when. From the nodes' own reports: the leader doesn't
-        know."""
+        """The time when the leader received each node's update, from the senders' status: the leader can't attribute
+        updates to nodes."""
 
     def record(self) -> Recording | None:
-        """Wait for a new round, kill the leader when it has some updates, and watch until the round is committed.
+        """Wait for a new round, kill the leader once it has a few updates, and poll until the round is committed.
 
-        If the leader had already committed the round, start it again, and return None.
+        If the old leader had already committed the round, restart it and return None.
         """
         leader = until(self._next_round, "a new round")
         opened = time.time()
@@ -100,7 +100,7 @@ class Recorder:
         )
 
     def _next_round(self) -> NodeProcess | None:
-        """Return the leader as soon as a round is open in which nobody has finished training."""
+        """Return the leader if all nodes are training in the same round, else None."""
         self._look()
         rounds = {state.round for state in self._states.values()}
         training = all(state.progress is not None for state in self._states.values())
@@ -117,14 +117,14 @@ class Recorder:
         return None if name == dead.name else self._cluster[name]
 
     def _look(self) -> bool:
-        """Read all nodes' status once, and note new events."""
+        """Poll every node's status once and record new events."""
         running = [node for node in self._cluster.nodes if node.is_running]
         seen = self._pool.map(lambda node: node.status(), running)
         self._states = {node.name: state for node, state in zip(running, seen, strict=True) if state is not None}
         now = time.time()
         for name, state in self._states.items():
             if trains_again(state):
-                raise OperatorError(f"{name} trains twice for round {self._round}")
+                raise OperatorError(f"{name} trained twice for round {self._round}")
             if state.update is not None and state.update.round == self._round:
                 self._trained.setdefault(name, now)
             has_receipt = any(
@@ -139,4 +139,4 @@ if __name__ == "__main__":
     try:
         main()
     except OperatorError as error:
-        sys.exit(f"record_kill: {error}")
+        sys.exit(f"record_failover: {error}")

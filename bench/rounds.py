@@ -1,15 +1,16 @@
-"""A whole round of five node processes, against bare training of the same shards on the same cores, in one run.
+"""Round time of five node processes, compared with training the same shards on the same cores without a cluster.
 
     python -m bench.rounds DATA [--rounds 10] [--blocks 3] [--interval 6] [--exchange sum]
 
-DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Each block runs a real cluster (elections,
-TLS, envelopes, fsync, commits), in which a round opens every INTERVAL seconds: the key pools fill up meanwhile, as they
-do at the default of 60 s. With an interval of 0 rounds are back to back, and every key is made at the cost of training,
-since five nodes share the cores. Then a block trains the same five shards of 12,000 for as many rounds in two bare
-processes: once as the textbooks do, once with the product's own loop. Blocks take turns, so that whatever else the
-machine does hits all alike. A round's seconds are from its opening to its proposal, on the leader's clock. Figures are
-medians over all rounds but each cluster's first two, as JSON on standard output; the ratios to plain PyTorch of each
-block alone show how far to trust them.
+DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. Each block first runs a real cluster
+(elections, TLS, encrypted updates, fsync, commits) that opens a round every INTERVAL seconds. The key pools refill
+between rounds, as they do at the default of 60 s. With an interval of 0, rounds run back to back, and key generation
+competes with training for the shared cores. The block then trains the same five shards of 12,000 images for the same
+number of rounds in two worker processes: once with a standard PyTorch loop, once with p2pfl-node's. Alternating in this
+way spreads background load evenly. A round is timed from its opening to its proposal, on the leader's clock.
+
+Prints JSON to stdout: medians over all rounds except each cluster's first two. The per-block ratios to plain PyTorch
+show the variance between runs.
 """
 
 import argparse
@@ -32,7 +33,7 @@ NODES = 5
 WARM_UP_ROUNDS = 2
 POLL_S = 0.2
 FLOORS = ("plain", "product")
-"""Plain PyTorch, and the product's loop."""
+"""The baselines: a standard PyTorch loop, and p2pfl-node's training loop."""
 
 
 @dataclass
@@ -40,7 +41,7 @@ class Measured:
     """The measurements of all blocks.
 
     Attributes:
-        blocks: for each block, the seconds of its whole rounds ("round"), and of the rounds of each of ``FLOORS``.
+        blocks: for each block, the round times of the cluster ("round") and of each of ``BASELINES``.
     """
 
     blocks: list[dict[str, list[float]]] = field(default_factory=list)
@@ -50,7 +51,7 @@ class Measured:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--rounds", type=int, default=10, help="at least 3")
@@ -81,13 +82,13 @@ def main() -> None:
 
 
 def run_cluster(arguments: argparse.Namespace, folder: Path, measured: Measured) -> list[LineageEntry]:
-    """Run one cluster for the rounds, take its figures, and return its lineage."""
+    """Run one cluster, add its results to ``measurements``, and return its lineage."""
     plan = ClusterPlan(
         nodes=NODES,
         base_port=free_base_port(NODES),
         data=Data(source="mnist", path=arguments.data),
         rounds=Rounds(interval_s=arguments.interval, deadline_s=120.0),
-        # Without the random delay before updates are sent, which is a deliberate wait, and not work.
+        # Disable the random delay before updates are sent: it is deliberate idle time, not work.
         delivery=Delivery(window_s=0.0) if arguments.exchange == "sealed" else Delivery(),
         privacy=Privacy(arguments.exchange),
     )
@@ -103,7 +104,7 @@ def run_cluster(arguments: argparse.Namespace, folder: Path, measured: Measured)
 
 
 def wait_for_rounds(cluster: LocalCluster, rounds: int) -> list[LineageEntry]:
-    """Wait until the rounds are committed. Polls so seldom that it doesn't disturb the measurement."""
+    """Wait until the rounds are committed and evaluated, polling rarely enough not to disturb the measurement."""
     end = time.monotonic() + 60.0 + 20.0 * rounds
     while time.monotonic() < end:
         time.sleep(POLL_S)
@@ -114,7 +115,7 @@ def wait_for_rounds(cluster: LocalCluster, rounds: int) -> list[LineageEntry]:
 
 
 def run_floors(arguments: argparse.Namespace, cache: Path) -> dict[str, list[float]]:
-    """Train the same shards with each of ``FLOORS``; return the seconds of the rounds."""
+    """Train the same shards with each of ``BASELINES``; return the round times."""
     for shard in range(NODES):
         load(arguments.data, cache, shard, NODES)
     seconds = {}

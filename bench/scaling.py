@@ -1,25 +1,26 @@
-"""What a round costs with more and more nodes on one machine, with each exchange, and how that grows.
+"""The cost of a round as the number of nodes on one machine grows, for each update exchange protocol.
 
     python -m bench.scaling [--nodes 5 10 20 40] [--rounds 10] [--exchanges sum direct broadcast] [--model paper]
                             [--out FILE]
 
-``sum`` is what new studies have. ``direct`` and ``broadcast`` are the sealed exchange with this ``delivery.mode``.
+``sum`` is secure aggregation, the default for new studies. ``direct`` and ``broadcast`` are the sealed exchange with
+that ``delivery.mode``.
 
-Real node processes in namespaces of their own (``bench.isolation``), back to back. The network is the paper's (1.57 MB), or
-with ``--model tiny`` one of 31 KB (``bench.networks``), whose bytes hardly matter; each node has so few images (the
-embedded digits, shared out) that its epoch takes some milliseconds: what is left of a round is overhead. The window in
-which updates are sent is 0, for it is a wait by choice, and elections have time (20 s), for many nodes on few cores
-hear each other late, and elections are not what is measured. All nodes share the machine's cores here; so beside the
-seconds of a round stands what a node needs of a processor, which is what it would need on a machine of its own too. The
-keys that each round takes are in both.
+Real node processes run back-to-back rounds in isolated namespaces (``bench.isolation``). The model is the paper's (1.57
+MB), or with ``--model tiny`` one of 31 KB (``bench.networks``), whose size is negligible. The embedded digits are split
+among the nodes, so an epoch takes milliseconds and the rest of a round is overhead. The sealed exchange's delivery
+window is 0, because it is deliberate idle time. The election timeout is 20 s, because many nodes on few cores delay
+each other's heartbeats, and elections are not being measured. Since all nodes share this machine's cores, the table
+also shows CPU time per node, which would be the same on a dedicated machine. Both times include per-round key
+generation.
 
-- s a round: median seconds from one committed model to the next, by the leaders' clocks;
-- CPU s a node: user and system time of all processes, over nodes and rounds;
-- MB a node: all bytes on the loopback, with all headers, over nodes and rounds;
-- growth: b of the power law nodes^b that fits best.
+- s/round: the median time from one committed model to the next, on the leaders' clocks;
+- CPU s/node: user and system time of all processes, per node and round;
+- MB/node: all loopback traffic, including headers, per node and round;
+- growth: the best-fitting power law nodes^b.
 
-A size for which the machine lacks memory is left out, and that is said. A Markdown table on standard output, JSON in
-FILE, progress on standard error.
+Cluster sizes that don't fit in memory are skipped with a message. Prints a Markdown table to stdout and progress to
+stderr, and writes JSON to FILE.
 """
 
 import argparse
@@ -49,7 +50,7 @@ Exchange = Literal["sum", "direct", "broadcast"]
 EXCHANGES: tuple[Exchange, ...] = ("sum", "direct", "broadcast")
 MODELS = {"paper": TaskSettings(), "tiny": networks.setting("tiny")}
 MB_A_NODE = 420
-"""The most memory that a node and its key maker need, with some reserve."""
+"""An upper bound on the memory of a node and its key generator process, with some headroom."""
 MB_SPARE = 4000
 WARM_UP_ROUNDS = 3
 PATIENT = Consensus(heartbeat_interval_s=1.0, election_timeout_s=20.0)
@@ -64,12 +65,12 @@ class Cost:
     """The cost of a round with a given number of nodes.
 
     Attributes:
-        round_s: median seconds from one model to the next.
-        cpu_s: processor seconds for each node and round.
-        mb: MB on the wire for each node and round.
-        pss_mb: the peak memory of a node and its key maker.
-        term: of the last model. More than 1 means that a leader was lost during the run.
-        load: the machine's load at the end.
+        round_s: the median time from one model to the next.
+        cpu_s: CPU time per node and round.
+        mb: network traffic per node and round.
+        pss_mb: the peak memory of a node and its key generator process.
+        term: the last model's term. A term above 1 means that a leader was lost during the run.
+        load: the load average at the end of the run.
     """
 
     nodes: int
@@ -83,13 +84,13 @@ class Cost:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[5, 10, 20, 40])
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--exchanges", nargs="+", choices=EXCHANGES, default=list(EXCHANGES))
     parser.add_argument("--model", choices=MODELS, default="paper")
-    parser.add_argument("--out", type=Path, help="where the JSON goes")
+    parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
     isolation.exit_when_terminated()
     try:
@@ -121,9 +122,9 @@ def _measure_all(arguments: argparse.Namespace) -> tuple[list[Cost], bool]:
 
 
 def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> Cost:
-    """Run a cluster for the rounds. Raises OperatorError if memory runs out, or if they don't come in time."""
+    """Run a cluster and measure its rounds. Raises OperatorError on timeout or if memory is low."""
     if (needed := nodes * MB_A_NODE + MB_SPARE) > (free := _available_mb()):
-        raise OperatorError(f"left out, it needs about {needed:,} MB of memory and {free:,.0f} MB are available")
+        raise OperatorError(f"skipped: it needs about {needed:,} MB of memory, but {free:,.0f} MB are available")
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
         plan = ClusterPlan(
             nodes=nodes,
@@ -159,15 +160,15 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
 
 
 def _reached(cluster: LocalCluster, version: int, within_s: float) -> int:
-    """Wait until a version is committed; return the newest committed one."""
+    """Wait until a model version is committed; return the latest committed version."""
     end, seen = time.monotonic() + within_s, None
     while time.monotonic() < end:
         time.sleep(POLL_S)
         if ended := [node for node in cluster.nodes if not node.is_running]:
-            raise OperatorError(f"{ended[0].name} ended:\n{ended[0].last_lines(10)}")
+            raise OperatorError(f"{ended[0].name} exited:\n{ended[0].last_lines(10)}")
         if _available_mb() < MB_SPARE / 2:
-            # Before the kernel kills a process, which might be another user's.
-            raise OperatorError("ended, as the machine has little memory left")
+            # Stop before the OOM killer picks a process, which might be another user's.
+            raise OperatorError("aborted: the machine is low on memory")
         status = cluster.nodes[0].status()
         if status is None or status.model is None:
             continue
@@ -180,10 +181,10 @@ def _reached(cluster: LocalCluster, version: int, within_s: float) -> int:
 
 
 def _cpu_s() -> float:
-    """Return the processor seconds of all other processes here. Parents' figures include their ended children."""
+    """Return the CPU time of all other processes in the namespace, including that of their exited children."""
     ticks = 0
     for process in isolation.others():
-        with contextlib.suppress(OSError):  # it has ended
+        with contextlib.suppress(OSError):  # the process has exited
             fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
             ticks += sum(int(field) for field in fields[11:15])
     return ticks / os.sysconf("SC_CLK_TCK")
@@ -197,7 +198,7 @@ def _available_mb() -> float:
 def table(costs: Sequence[Cost]) -> str:
     """Return the costs as a Markdown table, with the growth for each exchange below its rows."""
     lines = [
-        "| nodes | exchange | s a round | CPU s a node | MB a node | PSS of a node, MB | last term | load |",
+        "| nodes | exchange | s/round | CPU s/node | MB/node | PSS/node, MB | last term | load |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for exchange in EXCHANGES:

@@ -1,10 +1,10 @@
-"""What a locked sum costs one node: processor time and bytes, by the number of sites and of parameters.
+"""CPU time and traffic of secure aggregation for one node, by number of sites and model size.
 
     python -m bench.secagg [--sites 5 10 40] [--thousands 392 100000]
 
-One node's part of a round, on one core, without a network: it agrees on keys with all others, masks its update, and
-opens the sum, as every member does. The leader also adds up what came. Figures are processor seconds, as JSON on
-standard output. The bytes are those that a node sends and receives of masked updates, sums and keys.
+Runs one node's part of a round on one core, without a network: key agreement with all peers, masking its update, and
+unmasking the sum, as every member does. The aggregator also adds up the masked updates. Prints JSON to stdout: CPU
+seconds, and the size of the masked updates, sums and keys that a node sends and receives.
 """
 
 import argparse
@@ -40,10 +40,10 @@ ROUND, SAMPLES = 4, 12_000
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sites", type=int, nargs="+", default=[5, 10, 40])
-    parser.add_argument("--thousands", type=int, nargs="+", default=[392, 100_000], help="of parameters")
+    parser.add_argument("--thousands", type=int, nargs="+", default=[392, 100_000], help="parameters, in thousands")
     arguments = parser.parse_args()
     found = []
     for thousands in arguments.thousands:
@@ -57,10 +57,10 @@ def main() -> None:
 
 
 class Node:
-    """One site's node, with its files."""
+    """One site's secure aggregation state and storage."""
 
     def __init__(self, folder: Path, sites: int, thousands: int) -> None:
-        """Make an update of one layer with ``thousands`` thousand parameters."""
+        """Create a single-layer update with ``thousands`` thousand parameters."""
         self._models, updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
         open_folder(folder / "arriving")
         self._work = SecAggJobs(self._models, updates, functools.partial(SpoolFile, folder / "arriving"))
@@ -79,7 +79,7 @@ class Node:
         self._agenda = RoundPlan(study, FirstModel(base, classes=10), head, ROUND)
 
     def measure(self) -> dict[str, float]:
-        """Return the processor seconds of each part, and megabytes."""
+        """Return each step's CPU seconds and the message sizes in MB."""
         base, sites = self._agenda.base, len(self._names)
         roster = Cohort("c", "node00", 1, "bench", base, ROUND, 1, base, self._names, self._names, self._names)
         peers = [MaskAgreement(name, roster, self._threshold, secrets.token_bytes) for name in self._names[1:]]
@@ -105,7 +105,7 @@ class Node:
         }
 
     def _agree(self, roster: Cohort, peers: list[MaskAgreement]) -> MaskAgreement:
-        """Do one node's part of the key agreement. The measured time includes its peers' work: about as much again."""
+        """Run one node's key agreement. The measured time includes the peers' side, which roughly doubles it."""
         agreement = MaskAgreement("node00", roster, self._threshold, secrets.token_bytes)
         for peer in peers:
             agreement.answer(peer.roster.members[1 + peers.index(peer)], peer.key)
@@ -115,7 +115,7 @@ class Node:
         return agreement
 
     def _sum(self, locks: list[bytes]) -> Digest:
-        """Store the locked sum of equal updates from all sites, in which the masks of all pairs have cancelled out."""
+        """Store the masked sum of identical updates from all sites, in which the pairwise masks have cancelled out."""
         assert isinstance(self._update, PendingUpdate)
         masks = Masks(added=locks)
         with self._models.arriving() as file:
@@ -125,7 +125,7 @@ class Node:
 
 
 def timed(work: Callable[[], T]) -> tuple[float, T]:
-    """Do the work; return its processor seconds and its result."""
+    """Call a function; return its CPU seconds and its result."""
     began = time.process_time()
     result = work()
     return time.process_time() - began, result

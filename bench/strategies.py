@@ -1,17 +1,17 @@
-"""How the global model learns under each aggregation strategy, on shards with very skewed labels; nobody is hostile.
+"""Convergence of each aggregation strategy on non-IID shards with strong label skew, without attackers.
 
     python -m bench.strategies [--data DATA] [--alpha 0.1] [--rounds 10] [--images 2000] [--seeds 3] [--out FILE]
                                [STRATEGY[,KEY=VALUE...] ...]
 
-Five members train each round from the global model with the product's trainer (one epoch, batch 64, Adam 1e-3), on the
-embedded digits, or on MNIST if DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. Updates go
-through the checks that a leader makes, and then into the product's strategies; state goes from round to round in the
-model's bytes. No network, no envelopes and no consensus are run. Accuracy is on all held-out images. A seed is one
-split of the data and the order of all training, so that the same command gives the same figures. A KEY is one of
-``[aggregation]``, as in ``fedavgm,momentum=0.7``, or ``proximal``, FedProx's mu. With ``coarse=1`` an update
-weighs as much as where updates are summed.
+In each round, five participants train from the global model with p2pfl-node's trainer (one epoch, batch size 64, Adam
+1e-3). They use the embedded digits, or MNIST if DATA is a directory that torchvision.datasets.MNIST(DATA,
+download=False) can read. Updates pass through the aggregator's validation and then into p2pfl-node's strategies; server
+optimizer state is carried between rounds in the serialized model. Networking, encryption and consensus are omitted.
+Accuracy is measured on the whole test set. The seed fixes the data split and the training order, so runs are
+reproducible. KEY is a key of ``[aggregation]``, as in ``fedavgm,momentum=0.7``, or ``proximal`` (FedProx's mu). With
+``coarse=1``, updates are weighted by rounded sample counts, as in secure aggregation.
 
-A Markdown table of the medians over the seeds on standard output, all accuracies as JSON in FILE.
+Prints a Markdown table of the medians over the seeds to stdout, and writes all accuracies to FILE as JSON.
 """
 
 import argparse
@@ -37,18 +37,18 @@ from bench.attacks import MEMBERS, aggregate, train
 from bench.evaluation import judged
 
 Curves = Mapping[str, Sequence[Sequence[float]]]
-"""By strategy and seed: the accuracies of the initial model and after each round."""
+"""Accuracy of the initial model and after each round, by strategy and seed."""
 
 
 def main() -> None:
     """Run every strategy, print a table, and write the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("strategies", nargs="*", default=get_args(StrategyName), metavar="STRATEGY")
-    parser.add_argument("--data", type=Path, help="a folder with MNIST; else the embedded digits")
+    parser.add_argument("--data", type=Path, help="the MNIST directory (default: the embedded digits)")
     parser.add_argument("--alpha", type=float, default=0.1)
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--images", type=int, help="at most as many of each member's shard")
-    parser.add_argument("--seeds", type=int, default=3, help="how many")
+    parser.add_argument("--images", type=int, help="maximum number of samples per participant")
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
     tasks = [load_all(arguments.data, arguments.alpha, arguments.images, seed) for seed in range(arguments.seeds)]
@@ -62,9 +62,9 @@ def main() -> None:
 
 
 def parsed(text: str) -> tuple[Aggregation, float, bool]:
-    """Return the settings of ``NAME[,KEY=VALUE...]``, ``proximal`` and ``coarse``.
+    """Parse ``NAME[,KEY=VALUE...]`` into the aggregation settings, ``proximal`` and ``coarse``.
 
-    Raises ValidationError for values that a study file may not have, either.
+    Raises ValidationError for values that are invalid in a study file.
     """
     name, *pairs = text.split(",")
     numbers = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs)}
@@ -76,7 +76,7 @@ def parsed(text: str) -> tuple[Aggregation, float, bool]:
 
 
 def load_all(folder: Path | None, alpha: float, images: int | None, seed: int) -> list[AnnTask]:
-    """Return the members' tasks: labels skewed by ``alpha``, the first ``images`` of each shard (all if None)."""
+    """Return the participants' tasks, with label skew ``alpha`` and at most ``images`` samples each (None: all)."""
     data = Data("digits" if folder is None else "mnist", folder, shards=MEMBERS, alpha=alpha, seed=seed)
     with tempfile.TemporaryDirectory() as cache:
         shards = [datasets.load(msgspec.structs.replace(data, shard=number), Path(cache)) for number in range(MEMBERS)]
@@ -89,7 +89,7 @@ def load_all(folder: Path | None, alpha: float, images: int | None, seed: int) -
 def run_all(
     tasks: Sequence[Sequence[AnnTask]], settings: Aggregation, proximal: float, is_coarse: bool, rounds: int
 ) -> list[list[float]]:
-    """Return the accuracies from ``run``, for the tasks of every seed."""
+    """Run one strategy with every seed; return the accuracies of each run."""
     weigh = coarse if is_coarse else int
     return [
         run(each, Training(seed=seed, proximal=proximal), settings, rounds, weigh) for seed, each in enumerate(tasks)
@@ -112,7 +112,7 @@ def run(
 
 
 def as_markdown(curves: Curves) -> str:
-    """Return medians over the seeds, in percent, after half of the rounds and after all, as a Markdown table."""
+    """Return a Markdown table of the median accuracy in percent, after half of the rounds and after the last."""
     rounds = len(next(iter(curves.values()))[0]) - 1
     shown = sorted({max(1, rounds // 2), rounds})
     lines = [["strategy", *(f"round {each}" for each in shown)], ["---"] * (len(shown) + 1)]

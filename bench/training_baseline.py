@@ -1,11 +1,11 @@
-"""The floor: bare PyTorch training of MNIST shards on the same cores, against the product's training loop.
+"""Compares p2pfl-node's training loop with plain PyTorch on MNIST shards, on the same cores.
 
     python -m bench.training_baseline DATA [--shards 5] [--rounds 7] [--processes 2]
 
-DATA is a folder that torchvision.datasets.MNIST(DATA, download=False) reads. A round trains each of the shards (12,000
-images when they are five) for one epoch from the same base model, batch 64, on a few worker processes of one thread
-each; a worker takes the next shard when it has finished one. No sealing, no averaging, no judging. The variants take
-turns, so that whatever else the machine does hits them alike; figures are medians, as JSON on standard output.
+DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. A round trains each shard (12,000
+images with five shards) for one epoch from the same base model, with batch size 64. Single-threaded worker processes
+take shards from a queue. There is no encryption, aggregation or evaluation. The variants are interleaved, so that
+background load affects them equally. Prints the medians to stdout as JSON.
 """
 
 import argparse
@@ -39,7 +39,7 @@ Result = tuple[str, float]
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--shards", type=int, default=5)
@@ -66,21 +66,21 @@ def main() -> None:
 def measure(
     data: Path, cache: Path, shards: int, rounds: int, processes: int
 ) -> tuple[dict[str, list[float]], dict[str, int]]:
-    """Return for each variant the seconds of each round, and the peak memory in MB summed over its processes."""
-    for shard in range(shards):  # here, so that no two workers prepare the same file at the same time
+    """Return each variant's round times, and its peak memory in MB summed over its processes."""
+    for shard in range(shards):  # fill the cache first, so that workers don't race to write the same file
         load(data, cache, shard, shards)
     teams = {variant: Team(variant, data, cache, shards, processes) for variant in VARIANTS}
     seconds: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
     for number in range(rounds + 1):
         for variant, team in teams.items():
             took = team.round(number)
-            if number:  # the first warms up
+            if number:  # round 0 is a warm-up
                 seconds[variant].append(took)
     return seconds, {variant: round(team.end()) for variant, team in teams.items()}
 
 
 def load(data: Path, cache: Path, shard: int, shards: int) -> Shard:
-    """Return a shard of MNIST. Each shard has its own cache folder, because a cache keeps only one shard."""
+    """Load an MNIST shard. Each shard has its own cache directory, because a cache holds only one shard."""
     return datasets.load(Data(source="mnist", path=data, shard=shard, shards=shards), cache / str(shard))
 
 
@@ -102,7 +102,7 @@ class Team:
             self._results.get()
 
     def round(self, number: int) -> float:
-        """Train every shard once; return the seconds for all."""
+        """Train every shard once; return the elapsed seconds."""
         start = time.perf_counter()
         for shard in range(self._shards):
             self._tasks.put((number, shard))
@@ -128,7 +128,7 @@ def work(
     tasks: "SimpleQueue[tuple[int, int] | None]",
     results: "SimpleQueue[Result]",
 ) -> None:
-    """Train the shards from the queue until None comes."""
+    """Train the shards from the queue until it yields None."""
     held = [load(data, cache, shard, shards) for shard in range(shards)]
     train = product_training(held) if variant == "product" else plain_training(held, fused=variant == "plain-fused")
     results.put(("ready", 0.0))
@@ -140,7 +140,7 @@ def work(
 
 
 def product_training(held: list[Shard]) -> Train:
-    """Return the product's loop, with weights as safetensors bytes. It judges on one sample only."""
+    """Return p2pfl-node's training loop, with weights as safetensors bytes. Its validation set has one sample."""
     settings, one = Training(batch_size=BATCH_SIZE), np.arange(1)
     trainers = {
         shard.number: Trainer(settings, AnnTask(Shard(shard.number, shard.training, shard.held_out.take(one))))
@@ -155,7 +155,7 @@ def product_training(held: list[Shard]) -> Train:
 
 
 def plain_training(held: list[Shard], *, fused: bool) -> Train:
-    """Return the usual training loop: torch.optim.Adam, float32 images in memory, a new order each round."""
+    """Return a standard training loop: torch.optim.Adam, float32 images in memory, reshuffled each round."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     base = Ann().state_dict()

@@ -1,6 +1,6 @@
-"""A node like ``p2pfl-node``, but without the sealed exchange's cryptography.
+"""Runs ``p2pfl-node`` with the sealed exchange's encryption stubbed out.
 
-Only for ``bench.exchanges``. TLS between the nodes and all other parts of a round stay the same.
+Only for ``bench.exchanges``. TLS between the nodes and all other parts of a round are unchanged.
 """
 
 import functools
@@ -18,7 +18,7 @@ from appliance.crypto.envelope.stream import TAG, ChunkCipher
 
 @functools.cache
 def _key() -> rsa.RSAPrivateKey:
-    """Return the node's only key."""
+    """Return the single RSA key that this node reuses for everything."""
     return rsa.generate_private_key(65537, 2048)
 
 
@@ -40,7 +40,7 @@ def _open(_: ChunkCipher, __: int, sealed: Content) -> bytes:
 
 if __name__ == "__main__":
     with (
-        patch.object(RsaKeyPool, "_take", lambda _, __: _key()),
+        patch.object(RsaKeyPool, "_acquire", lambda _, __: _key()),
         patch.object(RsaKeyPool, "_run", lambda _: None),
         patch.object(seal, "wrap", _wrap),
         patch.object(seal, "unwrap", _unwrap),

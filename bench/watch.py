@@ -1,4 +1,4 @@
-"""Shared by the benchmarks with real nodes: runs five nodes that train without pauses, and finds their leader."""
+"""Helpers for benchmarks with real nodes: run five nodes that train continuously, and find their leader."""
 
 import sys
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from appliance.local.experiment.runner import ExperimentRunner, Reporter
 
 @contextmanager
 def training_flat_out() -> Iterator[LocalCluster]:
-    """Run five nodes that train on the embedded digits without pauses, with the default consensus settings."""
+    """Run five nodes with back-to-back rounds on the embedded digits and the default consensus settings."""
     reporter = Reporter(Console(file=sys.stderr))
     with ExperimentRunner.opened(Data(), reporter) as laboratory:
         files = laboratory.new_cluster(laboratory.flat_out())

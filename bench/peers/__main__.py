@@ -1,4 +1,4 @@
-"""Make the environments, run all in turns, and print."""
+"""Creates the virtual environments, runs the frameworks in turn, and prints the comparison."""
 
 import argparse
 import json
@@ -38,11 +38,11 @@ CONTENDERS: tuple[Contender, ...] = (
     Flower(),
 )
 MORE_ROUNDS = 200
-"""So many rounds that a run doesn't end before its aggregator is killed and has recovered."""
+"""Enough rounds for a run to outlast the kill of its aggregator and the recovery."""
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     arguments = _parse()
     isolation.exit_when_terminated()
     chosen = [contender for contender in CONTENDERS if not arguments.only or contender.key in arguments.only]
@@ -62,19 +62,19 @@ def _parse() -> argparse.Namespace:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser("python -m bench.peers", description=bench.peers.__doc__, formatter_class=raw)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--rounds", type=int, default=10, help="of each run, at least 2")
-    parser.add_argument("--repeats", type=int, default=2, help="runs of each contender")
-    parser.add_argument("--kills", type=int, default=1, help="aggregators killed of each contender")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds per run, at least 2")
+    parser.add_argument("--repeats", type=int, default=2, help="runs per framework")
+    parser.add_argument("--kills", type=int, default=1, help="aggregator kills per framework")
     parser.add_argument("--only", nargs="+", choices=[contender.key for contender in CONTENDERS], metavar="KEY")
-    parser.add_argument("--out", type=Path, help="where the JSON goes")
+    parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
     if arguments.rounds < 2:
-        parser.error("--rounds must be at least 2: the first one warms up")
+        parser.error("--rounds must be at least 2: the first round is a warm-up")
     return arguments
 
 
 def _run(arguments: argparse.Namespace, chosen: Sequence[Contender]) -> bool:
-    """Run all contenders; tell whether anything failed."""
+    """Run the selected frameworks; return whether any run failed."""
     entries = {contender.key: Entry(contender.title) for contender in chosen}
     data = arguments.data.absolute()
     with tempfile.TemporaryDirectory() as folder:
@@ -82,7 +82,7 @@ def _run(arguments: argparse.Namespace, chosen: Sequence[Contender]) -> bool:
         _write_shards(data, shards, Path(folder) / "cache")
 
         def attempt(take: Callable[[Contender, Job], T], contender: Contender, what: str, rounds: int) -> list[T]:
-            """Take one measurement in a fresh folder. A failure is noted, and the next contender goes on."""
+            """Run one measurement in a fresh directory. A failure is recorded and doesn't stop the benchmark."""
             print(f"{contender.key}: {what} (load {isolation.load():.1f})", file=sys.stderr, flush=True)
             try:
                 with tempfile.TemporaryDirectory(prefix="run-", ignore_cleanup_errors=True) as place:
@@ -105,7 +105,7 @@ def _run(arguments: argparse.Namespace, chosen: Sequence[Contender]) -> bool:
 
 
 def _write_shards(data: Path, folder: Path, cache: Path) -> None:
-    """Write the product's shards into files for the foreign programs."""
+    """Export p2pfl-node's shards as .npz files for the other frameworks."""
     folder.mkdir()
     for number in range(PARTICIPANTS):
         source = Data(source="mnist", path=data, shard=number, shards=PARTICIPANTS)

@@ -1,4 +1,4 @@
-"""The floor: the same shards trained with bare PyTorch in two processes. No network, no sealing, no durable files."""
+"""The baseline: the same shards trained with plain PyTorch in two processes, without network, encryption or fsync."""
 
 import json
 import queue
@@ -21,15 +21,15 @@ WORKERS = 2
 
 
 class Floor:
-    """Bare PyTorch."""
+    """Plain PyTorch, without a federated learning framework."""
 
     key = "floor"
-    title = f"bare PyTorch, {WORKERS} processes"
+    title = f"plain PyTorch, {WORKERS} processes"
     can_be_killed = False
     patience_s = 0.0
 
     def prepare(self) -> None:
-        """Do nothing: PyTorch is already installed for the product."""
+        """Do nothing: PyTorch is already installed as a dependency of p2pfl-node."""
 
     @contextmanager
     def running(self, job: Job) -> Iterator["FloorTeam"]:
@@ -53,23 +53,23 @@ class Worker:
         self.read()
 
     def ask(self, order: dict[str, object]) -> Any:
-        """Send an order; return the answer."""
+        """Send a request and return the response."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(order) + "\n")
         self._process.stdin.flush()
         return self.read()
 
     def read(self) -> Any:
-        """Return the next answer."""
+        """Read the next response."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError(f"a worker ended with {self._process.wait()}")
+            raise RuntimeError(f"a worker exited with code {self._process.wait()}")
         return json.loads(line)
 
 
 class FloorTeam:
-    """Trains round after round. Its clock stops while the mean is made and judged, because only training counts."""
+    """Runs the rounds. Only training is timed: the clock stops during averaging and evaluation."""
 
     def __init__(self, job: Job, workers: Sequence[Worker]) -> None:
         self._job = job
@@ -82,15 +82,15 @@ class FloorTeam:
         threading.Thread(target=self._train, name="floor", daemon=True).start()
 
     def models(self) -> Sequence[Model]:
-        """Return the means so far."""
+        """Return the global models so far."""
         return list(self._models)
 
     def trouble(self) -> str:
-        """Return what went wrong."""
+        """Return the error that stopped training; empty if there was none."""
         return self._trouble
 
     def kill_aggregator(self) -> str:
-        """Do nothing: there is no aggregator."""
+        """Raise NotImplementedError: the baseline has no aggregator."""
         raise NotImplementedError
 
     left = revive = kill_aggregator
@@ -109,7 +109,7 @@ class FloorTeam:
             self._trouble = str(error)
 
     def _round(self, number: int) -> float:
-        """Train each shard once; return the seconds that it took."""
+        """Train each shard once; return the elapsed seconds."""
         shards: queue.SimpleQueue[int] = queue.SimpleQueue()
         for shard in range(PARTICIPANTS):
             shards.put(shard)

@@ -1,4 +1,4 @@
-"""The interface of the comparison's contenders, and of their runs."""
+"""The interfaces of the compared frameworks and of their runs."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -16,9 +16,9 @@ class Model:
     """A global model of a run.
 
     Attributes:
-        round: the round that made it; 0 for the initial model.
-        at: when it was finished, in seconds of the machine's monotonic clock.
-        accuracy: on the held-out images, 0 to 1; None if the model wasn't judged.
+        round: the round that produced it; 0 for the initial model.
+        at: its completion time in seconds, on the machine's monotonic clock.
+        accuracy: test accuracy, from 0 to 1; None if the model hasn't been evaluated.
     """
 
     round: int
@@ -31,10 +31,10 @@ class Job:
     """The parameters of one run.
 
     Attributes:
-        data: the folder with MNIST.
-        shards: the folder with the same data in the format of ``foreign.task``.
-        folder: an empty folder for the run's files.
-        rounds: how many rounds to run at least.
+        data: the MNIST directory.
+        shards: the directory with the same data in the format of ``foreign.task``.
+        directory: an empty directory for the run's files.
+        rounds: the minimum number of rounds.
     """
 
     data: Path
@@ -50,26 +50,26 @@ class Team(Protocol):
         """Return the global models so far, oldest first."""
 
     def trouble(self) -> str:
-        """Return why this run can't go on, with the end of a log; empty if it can."""
+        """Return the error that stopped the run, with the tail of a log; empty if there was none."""
 
     def kill_aggregator(self) -> str:
-        """Kill the aggregating process with -9; return in a few words what it was."""
+        """Kill the aggregating process with SIGKILL; return a short description of it."""
 
     def left(self) -> str:
-        """Return in a few words what still runs after the kill."""
+        """Describe briefly which processes survived the kill."""
 
     def revive(self) -> str:
-        """Start the killed process again, as an operator would; return how, or an empty text if that isn't needed."""
+        """Restart the killed process, as an operator would. Return a description; empty if nothing was restarted."""
 
 
 class Contender(Protocol):
-    """One of the compared programs.
+    """One of the compared frameworks.
 
     Attributes:
         key: its name on the command line and in JSON.
         title: its name in the table.
-        can_be_killed: whether it has an aggregating process.
-        patience_s: the timeout for its next model after the kill.
+        has_aggregator: whether it has an aggregating process to kill.
+        recovery_timeout_s: the timeout for the next model after the kill.
     """
 
     key: str
@@ -78,7 +78,7 @@ class Contender(Protocol):
     patience_s: float
 
     def prepare(self) -> None:
-        """Install everything that needs the network, because the namespaces have none. Raises OperatorError."""
+        """Install dependencies before entering the namespaces, which have no network. Raises OperatorError."""
 
     def running(self, job: Job) -> AbstractContextManager[Team]:
-        """Start a run. Its processes are killed when the context ends."""
+        """Start a run. Its processes are killed when the context exits."""

@@ -1,4 +1,4 @@
-"""Virtual environments for libraries that the product doesn't need, in ``.bench/``, which git ignores."""
+"""Virtual environments for the other frameworks, in the git-ignored directory ``.bench/``."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ from appliance.common.errors import OperatorError
 REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / ".bench"
 TORCH = "torch==2.13.0"
-"""The product's version, for all contenders. It is installed first, so that no other package installs another build."""
+"""The version that p2pfl-node uses, pinned for all frameworks. Installed first, so that none pulls in another build."""
 _WITHIN_S = 1800.0
 _LAST_LINES = 5
 
@@ -20,9 +20,9 @@ class Environment:
     """A virtual environment. It is reused as long as its requirements stay the same.
 
     Attributes:
-        name: its folder's.
-        requirements: for pip, in addition to PyTorch.
-        check: Python code that must work after the installation.
+        name: the name of its directory.
+        requirements: pip requirements, in addition to PyTorch.
+        check: Python code that must run without error after the installation.
     """
 
     name: str
@@ -39,13 +39,13 @@ class Environment:
         return str(self.folder / "bin" / name)
 
     def make(self) -> None:
-        """Make the environment if it is missing. Raises OperatorError with the end of pip's output."""
+        """Create the environment unless it is up to date. Raises OperatorError with the tail of pip's output."""
         asked = "\n".join((TORCH, *self.requirements, sys.version))
         mark = self.folder / ".made-for"
         if mark.is_file() and mark.read_text() == asked:
             return
         CACHE.mkdir(exist_ok=True)
-        print(f"{self.name}: making {self.folder}; this takes some minutes", file=sys.stderr, flush=True)
+        print(f"{self.name}: creating {self.folder}; this takes a few minutes", file=sys.stderr, flush=True)
         self._run(sys.executable, "-m", "venv", "--clear", str(self.folder))
         install = (self.program("python"), "-m", "pip", "install", "--quiet")
         self._run(*install, TORCH)
@@ -58,14 +58,14 @@ class Environment:
             ended = subprocess.run(
                 command,
                 check=False,
-                cwd=CACHE,  # p2pfl makes a folder for its log in the current folder
+                cwd=CACHE,  # p2pfl creates a log directory in the working directory
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
                 timeout=_WITHIN_S,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise OperatorError(f"the environment {self.folder} can't be made: {error}") from None
+            raise OperatorError(f"can't create the environment {self.folder}: {error}") from None
         if ended.returncode != 0:
             end = "\n".join((ended.stdout + ended.stderr).strip().splitlines()[-_LAST_LINES:])
-            raise OperatorError(f"the environment {self.folder} can't be made: {' '.join(command)} says\n{end}")
+            raise OperatorError(f"can't create the environment {self.folder}: {' '.join(command)} failed:\n{end}")

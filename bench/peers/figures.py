@@ -1,4 +1,4 @@
-"""Figures of several runs of one contender. Pure."""
+"""Summary statistics over the runs of one framework. No I/O."""
 
 import itertools
 import statistics
@@ -10,20 +10,20 @@ from bench.peers.measure import Samples
 
 WARM_UP_ROUNDS = 1
 GOALS = (0.9604, 0.97)
-"""The paper's aggregated accuracy (Table I), and one that takes some more rounds."""
+"""Target accuracies: that of the paper's aggregated model (Table I), and one that takes a few more rounds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """The figures of all runs of one contender.
+    """Summary statistics over all runs of one framework.
 
     Attributes:
-        round_s: median seconds of a round, over the rounds of all runs together.
-        fastest_s: seconds of the fastest round.
-        rounds: how many rounds these two are from.
-        goals_s: for each of GOALS, the median over runs of the seconds to reach it; None if a run did not reach it.
-        accuracy: after the last round, median over runs.
-        started_s, pss_mb, rss_mb, mb_a_round: medians over runs.
+        round_s: the median round time, over the rounds of all runs.
+        fastest_s: the shortest round time.
+        rounds: the number of rounds behind these two values.
+        goals_s: the median time to reach each of ``TARGET_ACCURACIES``; None if any run did not reach it.
+        accuracy: the median final accuracy.
+        started_s, pss_mb, rss_mb, mb_a_round: the medians of startup time, peak memory and traffic per round.
     """
 
     round_s: float
@@ -38,7 +38,7 @@ class Figures:
 
 
 def figures(runs: Sequence[Samples]) -> Figures:
-    """Return the figures of at least one run of at least two rounds."""
+    """Summarize one or more runs of at least two rounds each."""
     rounds = [seconds for run in runs for seconds in seconds_of_rounds(run.models)[WARM_UP_ROUNDS:]]
     return Figures(
         round_s=statistics.median(rounds),
@@ -59,7 +59,7 @@ def seconds_of_rounds(models: Sequence[Model]) -> list[float]:
 
 
 def seconds_to(models: Sequence[Model], accuracy: float) -> float | None:
-    """Return the seconds from the first model to the first with this accuracy; None if none has it."""
+    """Return the seconds from the initial model to the first that reaches ``accuracy``; None if none does."""
     good = (model.at for model in models if model.accuracy is not None and model.accuracy >= accuracy)
     first = next(good, None)
     return None if first is None else first - models[0].at

@@ -47,7 +47,7 @@ insecure = true
 
 
 class Flower:
-    """Flower as its documentation deploys it, without TLS."""
+    """Flower deployed as its documentation describes, without TLS."""
 
     key = "flower"
     title = f"Flower {VERSION}, SuperLink and SuperNodes"
@@ -55,7 +55,7 @@ class Flower:
     patience_s = 60.0
 
     def prepare(self) -> None:
-        """Install it."""
+        """Install Flower."""
         ENVIRONMENT.make()
 
     @contextmanager
@@ -101,7 +101,7 @@ class FlowerTeam:
         return self._programs.models()
 
     def trouble(self) -> str:
-        """Return which process has ended."""
+        """Return the error of a process that has failed; empty if none has."""
         return self._programs.trouble()
 
     def kill_aggregator(self) -> str:
@@ -110,21 +110,21 @@ class FlowerTeam:
         return "the SuperLink"
 
     def left(self) -> str:
-        """Return which processes run."""
+        """Describe how many SuperNodes are still running."""
         nodes = [name for name in self._programs.alive() if name.startswith("supernode")]
         return f"{len(nodes)} of {PARTICIPANTS} SuperNodes run"
 
     def revive(self) -> str:
-        """Start the SuperLink again."""
+        """Restart the SuperLink."""
         self._start_superlink()
-        return "the SuperLink started again"
+        return "the SuperLink restarted"
 
     def _start_superlink(self) -> None:
         command = (ENVIRONMENT.program("flower-superlink"), "--insecure", "--disable-runtime-dependency-installation")
         self._programs.start(SUPERLINK, *command, **self._environment())
 
     def _submit(self, app: Path) -> None:
-        """Submit the app. Try again until the SuperLink listens."""
+        """Submit the app, retrying until the SuperLink accepts it."""
         end = time.monotonic() + SUPERLINK_WITHIN_S
         time.sleep(SUPERNODES_READY_S)
         while time.monotonic() < end:
@@ -132,7 +132,7 @@ class FlowerTeam:
             if not self._programs.trouble():
                 return
             time.sleep(1.0)
-        raise OperatorError(f"the SuperLink takes no run:\n{self._programs.trouble()}")
+        raise OperatorError(f"the SuperLink does not accept the run:\n{self._programs.trouble()}")
 
     def _environment(self) -> dict[str, str]:
         # PATH: the SuperLink starts flower-superexec and other programs by name.

@@ -1,4 +1,4 @@
-"""Flower's API until 1.8: ``start_server`` and five times ``start_client``, each in one long-lived process."""
+"""Flower's API up to 1.8: one ``start_server`` and five ``start_client`` calls, each in a long-lived process."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -12,7 +12,7 @@ VERSION = "1.8.0"
 ENVIRONMENT = Environment("flower-legacy", (f"flwr=={VERSION}",), "import flwr")
 SERVER = "server"
 LISTENS_AFTER_S = 4.0
-"""Clients that start earlier lose seconds until their next attempt."""
+"""The delay before clients start. A client that connects too early loses seconds until its next retry."""
 
 
 class FlowerLegacy:
@@ -24,12 +24,12 @@ class FlowerLegacy:
     patience_s = 60.0
 
     def prepare(self) -> None:
-        """Install it."""
+        """Install Flower."""
         ENVIRONMENT.make()
 
     @contextmanager
     def running(self, job: Job) -> Iterator["LegacyTeam"]:
-        """Start server and clients."""
+        """Start the server and the clients."""
         programs = Programs(job)
         try:
             team = LegacyTeam(programs, job.rounds)
@@ -58,7 +58,7 @@ class LegacyTeam:
         return self._programs.models()
 
     def trouble(self) -> str:
-        """Return which process has ended."""
+        """Return the error of a process that has failed; empty if none has."""
         return self._programs.trouble()
 
     def kill_aggregator(self) -> str:
@@ -67,14 +67,14 @@ class LegacyTeam:
         return "the server"
 
     def left(self) -> str:
-        """Return which processes run."""
+        """Describe how many clients are still running."""
         clients = [name for name in self._programs.alive() if name.startswith("client")]
         return f"{len(clients)} of {PARTICIPANTS} clients run"
 
     def revive(self) -> str:
-        """Start the server again."""
+        """Restart the server."""
         self._start_server()
-        return "the server started again"
+        return "the server restarted"
 
     def _start_server(self) -> None:
         self._start(SERVER, "legacy_server", str(self._rounds))

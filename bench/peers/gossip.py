@@ -20,7 +20,7 @@ OBSERVED, VICTIM = 0, 1
 
 
 class Gossip:
-    """p2pfl with the settings of its own examples, its own TLS, and without Ray, which needs more time and memory."""
+    """p2pfl with the settings of its examples and its own TLS, but without Ray, which costs time and memory."""
 
     key = "p2pfl"
     title = f"p2pfl {VERSION}"
@@ -29,12 +29,12 @@ class Gossip:
     """p2pfl waits up to 300 s for the model of a dead node."""
 
     def prepare(self) -> None:
-        """Install it."""
+        """Install p2pfl."""
         ENVIRONMENT.make()
 
     @contextmanager
     def running(self, job: Job) -> Iterator["GossipTeam"]:
-        """Start five nodes; the first connects the others and begins."""
+        """Start five nodes. The first one waits until all are connected and starts training."""
         programs = Programs(job)
         try:
             for number in range(PARTICIPANTS):
@@ -57,7 +57,7 @@ class GossipTeam:
         return self._programs.models()
 
     def trouble(self) -> str:
-        """Return which process has ended."""
+        """Return the error of a process that has failed; empty if none has."""
         return self._programs.trouble()
 
     def kill_aggregator(self) -> str:
@@ -66,9 +66,9 @@ class GossipTeam:
         return "one of the five nodes (each aggregates)"
 
     def left(self) -> str:
-        """Return which processes run."""
+        """Describe how many nodes are still running."""
         return f"{len(self._programs.alive())} of {PARTICIPANTS} nodes run"
 
     def revive(self) -> str:
-        """Do nothing: nodes can't join a running training."""
+        """Do nothing: nodes can't join while training is in progress."""
         return ""

@@ -1,4 +1,4 @@
-"""Measures a run of a contender, and a run in which its aggregator is killed."""
+"""Measures a framework's normal run, and its recovery after the aggregator is killed."""
 
 import sys
 import time
@@ -21,10 +21,10 @@ class Samples:
 
     Attributes:
         models: all global models, oldest first.
-        started_s: seconds from the start of the processes to the first round.
+        started_s: the startup time, from launching the processes to the first round.
         memory: the peak of all processes together, from the first round on.
-        bytes_a_round: on the loopback; 0 for contenders without a network.
-        load: the machine's load, before and after.
+        bytes_a_round: loopback traffic per round; 0 for the baseline, which uses no network.
+        load: the load average before and after the run.
     """
 
     models: tuple[Model, ...]
@@ -36,15 +36,15 @@ class Samples:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The events after the aggregator was killed.
+    """The outcome of killing the aggregator.
 
     Attributes:
-        killed: what the killed process was.
-        next_model_s: seconds from the kill to the next global model; None if none came.
-        waited_s: how long the benchmark waited for it.
-        left: which processes still ran then.
-        revived: how the killed process was started again; empty if it was not.
-        then: the round of the first trained model after that; None if none came.
+        killed: a description of the killed process.
+        next_model_s: seconds from the kill to the next global model; None on timeout.
+        waited_s: the time that the benchmark waited for that model.
+        left: a description of the processes that were still running afterwards.
+        revived: a description of the restart; empty if the process was not restarted.
+        then: the round of the first trained model after the restart; None if there was none.
     """
 
     killed: str
@@ -57,7 +57,7 @@ class Recovery:
 
 @dataclass
 class _Counted:
-    """The loopback's counter when each model was first seen."""
+    """The loopback byte counter at the time when each model was first observed."""
 
     bytes_at: list[int] = field(default_factory=list)
 
@@ -65,12 +65,12 @@ class _Counted:
         self.bytes_at += [isolation.loopback_bytes()] * (len(models) - len(self.bytes_at))
 
     def a_round(self) -> float:
-        """Return the bytes of a round, without the first round, which may include traffic of the start."""
+        """Return the mean bytes per round, excluding the first round, which may include startup traffic."""
         return (self.bytes_at[-1] - self.bytes_at[1]) / (len(self.bytes_at) - 2)
 
 
 def measure(contender: Contender, job: Job) -> Samples:
-    """Run the job's rounds. Raises OperatorError if they don't come in time."""
+    """Run the job's rounds and measure them. Raises OperatorError on failure or timeout."""
     before, began, counted = isolation.load(), time.monotonic(), _Counted()
     with contender.running(job) as team:
         _wait_for(team, 1, BEGINS_WITHIN_S, counted.see)
@@ -85,7 +85,7 @@ def measure(contender: Contender, job: Job) -> Samples:
 
 
 def kill(contender: Contender, job: Job) -> Recovery:
-    """Kill the aggregator in the middle of a round, and measure. The job must have more rounds than are needed."""
+    """Kill the aggregator in mid-round and measure the recovery. The job needs enough rounds to outlast it."""
     with contender.running(job) as team:
         _wait_for(team, 1, BEGINS_WITHIN_S)
         models = _wait_for(team, KILLED_IN_ROUND, ROUND_WITHIN_S * KILLED_IN_ROUND)
@@ -105,7 +105,7 @@ def kill(contender: Contender, job: Job) -> Recovery:
 def _wait_for(
     team: Team, count: int, within_s: float, see: Callable[[Sequence[Model]], None] = lambda _: None
 ) -> Sequence[Model]:
-    """Wait until there are ``count`` models. Raises OperatorError if the run fails, or after a timeout."""
+    """Wait until there are ``count`` models. Raises OperatorError on failure or timeout."""
     end = time.monotonic() + within_s
     while time.monotonic() < end:
         models = team.models()
@@ -115,11 +115,11 @@ def _wait_for(
         if trouble := team.trouble():
             raise OperatorError(trouble)
         time.sleep(POLL_S)
-    raise OperatorError(f"model {count - 1} did not come within {within_s:.0f} s")
+    raise OperatorError(f"model {count - 1} was not produced within {within_s:.0f} s")
 
 
 def wait_until_judged(team: Team, number: int, within_s: float = ROUND_WITHIN_S) -> Sequence[Model]:
-    """Wait until a model is judged, which may take another round; return the models."""
+    """Wait until a model has been evaluated, which may take another round; return all models."""
     end = time.monotonic() + within_s
     while time.monotonic() < end:
         if (models := team.models())[number].accuracy is not None:
@@ -127,7 +127,7 @@ def wait_until_judged(team: Team, number: int, within_s: float = ROUND_WITHIN_S)
         if trouble := team.trouble():
             raise OperatorError(trouble)
         time.sleep(POLL_S)
-    raise OperatorError(f"model {number} was not judged within {within_s:.0f} s")
+    raise OperatorError(f"model {number} was not evaluated within {within_s:.0f} s")
 
 
 def _next_model(team: Team, known: int, within_s: float) -> Model | None:

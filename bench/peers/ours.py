@@ -1,4 +1,4 @@
-"""The product: five real node processes with the settings from ``init``, but without the pause between rounds."""
+"""p2pfl-node: five real node processes with the settings of ``init``, but no pause between rounds."""
 
 import contextlib
 import time
@@ -15,7 +15,7 @@ from bench.peers.contender import BATCH_SIZE, LEARNING_RATE, PARTICIPANTS, Job, 
 
 
 class Ours:
-    """The product with one of its exchanges."""
+    """p2pfl-node with one of its update exchange protocols."""
 
     can_be_killed = True
     patience_s = 60.0
@@ -23,10 +23,10 @@ class Ours:
     def __init__(self, privacy: Privacy) -> None:
         self._privacy = privacy
         self.key = f"ours-{privacy.exchange}"
-        self.title = f"ours, {privacy.exchange}"
+        self.title = f"p2pfl-node, {privacy.exchange}"
 
     def prepare(self) -> None:
-        """Nothing."""
+        """Do nothing: p2pfl-node is already installed."""
 
     @contextmanager
     def running(self, job: Job) -> Iterator["OurTeam"]:
@@ -44,7 +44,7 @@ class Ours:
 
 
 class OurTeam:
-    """Five nodes, and their reports."""
+    """Five nodes and the models that they have committed."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -52,7 +52,7 @@ class OurTeam:
         self._killed: NodeProcess | None = None
 
     def models(self) -> Sequence[Model]:
-        """Return the lineage from the first node that answers."""
+        """Return the lineage from the first node that responds."""
         for node in self._cluster.nodes:
             status = node.status()
             if status is None or status.model is None:
@@ -66,7 +66,7 @@ class OurTeam:
         return self._models
 
     def _learn(self, node: NodeProcess) -> None:
-        """Add new models, and the metrics of earlier ones, which come in the next round."""
+        """Add new models, and the metrics of earlier ones, which arrive one round later."""
         wall_to_monotonic = time.monotonic() - time.time()
         lineage = node.lineage()
         if len(lineage) < len(self._models):
@@ -79,27 +79,27 @@ class OurTeam:
         ]
 
     def trouble(self) -> str:
-        """Return which node has ended, with the end of its log."""
+        """Return the name and log tail of a node that exited unexpectedly; empty if none did."""
         for node in self._cluster.nodes:
             if not node.is_running and node is not self._killed:
-                return f"{node.name} ended:\n{node.last_lines(15)}"
+                return f"{node.name} exited:\n{node.last_lines(15)}"
         return ""
 
     def kill_aggregator(self) -> str:
         """Kill the leader."""
         leaders = [node for node in self._cluster.nodes if _leads(node.status())]
         if not leaders:
-            raise OperatorError("no node leads, so there is none to kill")
+            raise OperatorError("there is no leader to kill")
         self._killed = leaders[0]
         self._killed.kill()
         return "the leader"
 
     def left(self) -> str:
-        """Return how many nodes run."""
+        """Describe how many nodes are still running."""
         return f"{sum(node.is_running for node in self._cluster.nodes)} of {PARTICIPANTS} nodes run"
 
     def revive(self) -> str:
-        """Do nothing: the others go on by themselves."""
+        """Do nothing: the remaining nodes fail over automatically."""
         return ""
 
 

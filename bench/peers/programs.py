@@ -1,4 +1,4 @@
-"""Starts, watches and kills programs of foreign libraries, each with a log, and reads the models that they report."""
+"""Manages the other frameworks' processes, each with its own log, and reads the models that they report."""
 
 import contextlib
 import json
@@ -13,7 +13,7 @@ from bench.peers.contender import Job, Model
 from bench.peers.environments import REPOSITORY
 
 MODELS = "models.jsonl"
-"""The file to which ``foreign.task.tell`` appends."""
+"""The file to which ``foreign.task.report_model`` appends."""
 _LAST_LINES = 15
 _QUIET = {
     # One thread for each participant, in all libraries that would otherwise use all cores.
@@ -26,7 +26,7 @@ _QUIET = {
 
 
 class Programs:
-    """The processes of one run of a foreign library."""
+    """The processes of one run of a third-party framework."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -34,7 +34,7 @@ class Programs:
         self._killed: set[str] = set()
 
     def start(self, name: str, *command: str, **environment: str) -> None:
-        """Start a program in the job's folder, with a log there."""
+        """Start a program in the job's directory, and write its log there."""
         variables = {
             **os.environ,
             **_QUIET,
@@ -51,14 +51,14 @@ class Programs:
         self._killed.discard(name)
 
     def finish(self, name: str, *command: str, **environment: str) -> None:
-        """Start a program and wait for its end."""
+        """Run a program to completion."""
         self.start(name, *command, **environment)
         self._running[name].wait()
         if self._running[name].returncode == 0:
             del self._running[name]
 
     def kill(self, name: str) -> None:
-        """Kill a program with -9."""
+        """Kill a program with SIGKILL."""
         self._killed.add(name)
         self._running[name].send_signal(signal.SIGKILL)
         self._running[name].wait()
@@ -68,10 +68,10 @@ class Programs:
         return [name for name, program in self._running.items() if program.poll() is None]
 
     def trouble(self) -> str:
-        """Return which program ended with an error without being killed, with the end of its log."""
+        """Return the exit code and log tail of a program that failed without being killed; empty if none did."""
         for name, program in self._running.items():
             if name not in self._killed and program.poll() not in (None, 0):
-                return f"{name} ended with {program.returncode}:\n{self.last_lines(name)}"
+                return f"{name} exited with code {program.returncode}:\n{self.last_lines(name)}"
         return ""
 
     def models(self) -> Sequence[Model]:
@@ -82,7 +82,7 @@ class Programs:
         return []
 
     def last_lines(self, name: str) -> str:
-        """Return the end of a program's log."""
+        """Return the tail of a program's log."""
         return "\n".join(self._log(name).read_text(errors="replace").splitlines()[-_LAST_LINES:])
 
     def end(self) -> None:

@@ -1,4 +1,4 @@
-"""The comparison as a Markdown table. Pure."""
+"""Formats the comparison as a Markdown table or as JSON. No I/O."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -11,13 +11,13 @@ _NONE = "–"
 
 @dataclass(slots=True)
 class Entry:
-    """The results of one contender.
+    """The results of one framework.
 
     Attributes:
         title: its name in the table.
         runs: the successful runs.
-        recoveries: the results of its kills.
-        failures: why other runs failed.
+        recoveries: the outcome of each aggregator kill.
+        failures: the errors of the failed runs.
     """
 
     title: str
@@ -27,7 +27,7 @@ class Entry:
 
 
 def as_json(entries: Mapping[str, Entry]) -> dict[str, object]:
-    """Return all results of each contender, for a JSON file."""
+    """Return all results by framework, ready for JSON encoding."""
     return {
         key: asdict(entry) | {"figures": asdict(figures(entry.runs)) if entry.runs else None}
         for key, entry in entries.items()
@@ -35,15 +35,15 @@ def as_json(entries: Mapping[str, Entry]) -> dict[str, object]:
 
 
 def table(entries: Mapping[str, Entry], floor: str) -> str:
-    """Return a row for each contender.
+    """Return a Markdown table with one row per framework.
 
     Args:
-        entries: by the contenders' keys, in the order of the rows.
-        floor: the key of the contender whose round time is the unit for the others; it may be missing.
+        entries: the results by framework key, in row order.
+        baseline: the key of the framework that round times are compared with; it may be absent from ``entries``.
     """
     known = {key: figures(entry.runs) for key, entry in entries.items() if entry.runs}
     goals = [f"s to {goal:.2%}".replace(".00%", "%").replace("%", " %") for goal in GOALS]
-    heads = ["", "s a round", "to the floor", *goals, "peak PSS, MB", "peak RSS, MB", "MB a round", "start, s"]
+    heads = ["", "s/round", "vs. baseline", *goals, "peak PSS, MB", "peak RSS, MB", "MB/round", "startup, s"]
     lines = [_row([*heads, "aggregator killed"]), "|---" * (len(heads) + 1) + "|"]
     for key, entry in entries.items():
         if key in known:
@@ -67,7 +67,7 @@ def _cells(one: Figures, floor: Figures | None) -> list[str]:
 
 
 def recovery(one: Recovery) -> str:
-    """Return the events after a kill, in words."""
+    """Describe the outcome of an aggregator kill."""
     if one.next_model_s is not None:
         return f"next model {one.next_model_s:.1f} s after {one.killed} was killed"
     words = f"no model within {one.waited_s:.0f} s after {one.killed} was killed ({one.left})"

@@ -1,12 +1,12 @@
-"""Measures all figures that the documents give, and writes them there.
+"""Runs the benchmarks that the documentation quotes, and updates its tables.
 
-    python -m bench.results DATA [--only NAME ...]      # everything takes about half an hour on two cores
-    python -m bench.results --write                     # measures nothing
+    python -m bench.results DATA [--only NAME ...]      # a full run takes about half an hour on two cores
+    python -m bench.results --write                     # only regenerates the tables
 
-DATA is a folder with ``MNIST/raw``. ``parts`` lists what is measured: the command of each part, and what of its answer
-is kept. The figures go to docs/results.json, with the command and the machine. ``blocks`` has the tables, and ``pages``
-writes them into the documents, between ``<!-- measured: NAME -->`` and ``<!-- end -->``. People write the text around
-them. Nothing else should run on the machine meanwhile.
+DATA is a directory that contains ``MNIST/raw``. ``parts`` lists the benchmarks: each one's command, and the values to
+extract from its output. Results are saved in docs/results.json, with the command and the machine. ``blocks`` has the
+table templates, and ``pages`` renders them into the documentation, between ``<!-- measured: NAME -->`` and
+``<!-- end -->``. The surrounding text is written by hand. The machine should be otherwise idle.
 
-``peers`` is measured only if ``--only`` names it, for it installs 4 GB of other software.
+``peers`` runs only if ``--only`` names it, because it installs 4 GB of third-party software.
 """

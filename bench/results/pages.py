@@ -1,4 +1,4 @@
-"""Writes figures into the documents: between ``<!-- measured: NAME -->`` and ``<!-- end -->``."""
+"""Renders benchmark results into the documentation, between ``<!-- measured: NAME -->`` and ``<!-- end -->``."""
 
 import re
 from collections import Counter
@@ -10,23 +10,23 @@ from bench.results.store import ROOT, Store
 
 PLACE = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 WITHOUT_FIGURES = re.compile(r"^\|[^|]*(\| – )+\|\n", re.MULTILINE)
-"""A table row in which all figures are missing."""
+"""Matches a table row in which all values are missing."""
 
 
 def pages() -> list[Path]:
-    """Return the documents that have places for figures."""
+    """Return the documents that contain result placeholders."""
     files = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     return [file for file in files if PLACE.search(file.read_text(encoding="utf-8"))]
 
 
 def write(store: Store) -> None:
-    """Write the figures into all pages."""
+    """Update the results in all documents."""
     for page in pages():
         page.write_text(filled(page.read_text(encoding="utf-8"), store), encoding="utf-8")
 
 
 def filled(text: str, store: Store, blocks: Mapping[str, str] = BLOCKS) -> str:
-    """Return a page with the figures in all its places."""
+    """Return a document's text with all its placeholders rendered."""
     usual = usual_machine(store)
 
     def block(place: re.Match[str]) -> str:
@@ -43,5 +43,5 @@ def filled(text: str, store: Store, blocks: Mapping[str, str] = BLOCKS) -> str:
 
 
 def usual_machine(store: Store) -> str:
-    """Return the machine that most parts were measured on."""
+    """Return the machine on which most benchmarks ran."""
     return Counter(measured.machine for measured in store.values()).most_common(1)[0][0]

@@ -1,4 +1,4 @@
-"""The parts that are measured: the command of each, and the figures that are kept from its output."""
+"""The list of benchmarks: each one's command, and the values to extract from its output."""
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -9,7 +9,7 @@ from appliance.common.model_metadata import Encoding
 
 Figures = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
-"""After which rounds strategies are compared if the sites' data differs."""
+"""The rounds after which strategies are compared on non-IID data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,9 +17,9 @@ class Part:
     """One benchmark.
 
     Attributes:
-        command: as typed in a shell. DATA is the folder with MNIST; the JSON goes to OUT, or to standard output.
-        read: takes the figures from that JSON.
-        by_name_only: only measured if ``--only`` names it, because it installs much.
+        command: the command line. DATA stands for the MNIST directory; the JSON goes to OUT, or else to stdout.
+        extract: extracts the results from that JSON.
+        opt_in: run only if ``--only`` names it, because it installs a lot of software.
     """
 
     command: str
@@ -28,7 +28,7 @@ class Part:
 
 
 def _table_one(answer: Any) -> Figures:
-    """Take a percentage for each seed; for the participants, their mean."""
+    """Extract the accuracies in percent for each seed, averaging over the participants."""
     accuracies: dict[int, dict[str, float]] = {}
     for row in answer["measured"]:
         accuracies.setdefault(row["seed"], {})[row["model"]] = 100 * row["accuracy"]
@@ -38,7 +38,7 @@ def _table_one(answer: Any) -> Figures:
 
 
 def _failover(answer: Any) -> Figures:
-    """Take the median and the worst of the seconds after each kill."""
+    """Extract the median and maximum time from a kill to the next leader and to the next model."""
     found: Figures = {}
     for name in ("leader_s", "model_s"):
         seconds = [kill[name] for kill in answer["measured"]]
@@ -47,7 +47,7 @@ def _failover(answer: Any) -> Figures:
 
 
 def _joining(answer: Any) -> Figures:
-    """Take the mean log loss of each table's sites, and how many sites do worse than alone, by a standard error."""
+    """Extract each dataset's mean log loss, and the number of sites over one standard error worse than local-only."""
     sites = [site for table in answer["loss"].values() for site in table.values()]
     found: Figures = {"sites": [len(sites)]}
     for way in ("alone", "together", "own"):
@@ -77,7 +77,7 @@ def _scaling(answer: Any) -> Figures:
 
 
 def _large(answer: Any) -> Figures:
-    """Take a node's peak memory over all phases, in GB."""
+    """Extract the round time, and the peak memory in GB of the trainer and of a node over all phases."""
     found: Figures = {}
     for run in answer:
         node_mb = max(run["training_mb"], run["leader_mb"], run["others_mb"])
@@ -88,7 +88,7 @@ def _large(answer: Any) -> Figures:
 
 
 def _attacks(answer: Any) -> Figures:
-    """Take percentages after the last round."""
+    """Extract the final accuracies in percent."""
     return {
         f"{attack} {strategy}": [100 * accuracies[-1]]
         for attack, row in answer["accuracy_by_round"].items()
@@ -97,7 +97,7 @@ def _attacks(answer: Any) -> Figures:
 
 
 def _strategies(answer: Any, rounds: Sequence[int] = SKEWED_ROUNDS) -> Figures:
-    """Take the percentages of all seeds after these rounds."""
+    """Extract every seed's accuracy in percent after the given rounds."""
     return {
         f"{strategy} {round_}": [100 * accuracies[round_] for accuracies in seeds]
         for strategy, seeds in answer["accuracy_by_round"].items()
@@ -117,7 +117,7 @@ def _compression(answer: Any) -> Figures:
 
 
 def _privacy(answer: Any) -> Figures:
-    """Take the percentage of right answers for images, and the AUROC for payments."""
+    """Extract the accuracy in percent for MNIST, and the AUROC for the fraud dataset."""
     return {
         f"{run['data']} {'none' if run['epsilon'] is None else format(run['epsilon'], 'g')}": [
             100 * run["accuracy"] if run["data"] == "mnist" else run["auroc"]
@@ -127,7 +127,7 @@ def _privacy(answer: Any) -> Figures:
 
 
 def _peers(answer: Any) -> Figures:
-    """Take the figures, without the time to the next model if there was none."""
+    """Extract each framework's summary. Recovery times are omitted if any recovery timed out."""
     found: Figures = {}
     for key, entry in answer.items():
         for name in ("round_s", "pss_mb", "mb_a_round"):

@@ -1,4 +1,4 @@
-"""docs/results.json: the figures of each part's last measurement, with its command and machine."""
+"""Reads and writes docs/results.json: each benchmark's latest results, with its command and machine."""
 
 import json
 import os
@@ -24,7 +24,7 @@ class Values(tuple[float, ...]):
         return statistics.median(self)
 
     def __format__(self, form: str) -> str:
-        """Write the median, and for several values their range; without values, a dash."""
+        """Format the median, with the range if there are several values; a dash if there are none."""
         if not self:
             return "–"
         spread = f" ({min(self):{form}} to {max(self):{form}})" if len(self) > 1 else ""
@@ -32,10 +32,10 @@ class Values(tuple[float, ...]):
 
 
 class Measured(Struct, frozen=True):
-    """The last measurement of one part.
+    """The latest measurement of one benchmark.
 
     Attributes:
-        figures: by name; several values if the measurement was repeated.
+        figures: the results by name, with several values if the measurement was repeated.
     """
 
     command: str
@@ -43,29 +43,29 @@ class Measured(Struct, frozen=True):
     figures: dict[str, list[float]]
 
     def __getitem__(self, name: str) -> Values:
-        """Return the values of a figure, so that templates can use ``{rounds[plain_s]:.2f}``."""
+        """Return a result's values, so that templates can use ``{rounds[plain_s]:.2f}``."""
         return Values(self.figures[name])
 
 
 Store = dict[str, Measured]
-"""By the parts' names."""
+"""Measurements by benchmark name."""
 
 
 def load(file: Path = FILE) -> Store:
-    """Return what has been measured so far."""
+    """Load the saved measurements."""
     return msgspec.json.decode(file.read_bytes(), type=Store)
 
 
 def save(store: Store, file: Path = FILE) -> None:
-    """Replace the file."""
+    """Overwrite the file with these measurements."""
     content = json.dumps(msgspec.to_builtins(dict(sorted(store.items()))), indent=2)
-    # Keeps all values of a figure on one line.
+    # Keep each list of values on one line.
     lists = re.sub(r"\[\s+([^]]*?)\s+\]", lambda found: f"[{', '.join(found[1].split())}]".replace(",,", ","), content)
     file.write_text(lists + "\n", encoding="utf-8")
 
 
 def this_machine() -> str:
-    """Return a description of the machine that the figures depend on."""
+    """Describe this machine's hardware and software versions."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30

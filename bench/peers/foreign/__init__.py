@@ -1,1 +1,1 @@
-"""Programs that run under the foreign libraries' own interpreters. Nothing here imports the product."""
+"""Programs that run in the other frameworks' virtual environments. Nothing here imports p2pfl-node."""

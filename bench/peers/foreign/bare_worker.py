@@ -1,6 +1,7 @@
-"""Trains shards without any framework: a line of JSON in, ``{"shard": 2, "round": 7}``, a line of JSON out when done.
+"""A plain PyTorch worker. Reads JSON lines such as ``{"shard": 2, "round": 7}`` and replies with one line when done.
 
-Weights lie in the folder that is the argument: ``base.npz`` in, ``2.npz`` out. ``{"judge": true}`` judges the base.
+Weights are exchanged through the directory given as the argument: this request reads ``base.npz`` and writes ``2.npz``.
+``{"judge": true}`` evaluates the base model.
 """
 
 import json
@@ -13,7 +14,7 @@ from bench.peers.foreign.task import SHARDS, Task, Weights
 
 
 def main() -> None:
-    """Work until the input ends."""
+    """Serve requests until stdin closes."""
     folder = Path(sys.argv[1])
     tasks = [Task(shard, judges=shard == 0) for shard in range(SHARDS)]
     save(folder / "fresh.npz", tasks[0].weights())
@@ -29,17 +30,17 @@ def main() -> None:
 
 
 def answer(content: dict[str, object]) -> None:
-    """Say a line."""
+    """Write one JSON line to stdout."""
     print(json.dumps(content), flush=True)
 
 
 def save(path: Path, weights: Weights) -> None:
-    """Write weights."""
+    """Write weights to an .npz file."""
     np.savez(path, *weights)
 
 
 def read(path: Path) -> Weights:
-    """Read weights."""
+    """Read weights from an .npz file."""
     with np.load(path) as arrays:
         return [arrays[name] for name in arrays.files]
 

@@ -1,4 +1,4 @@
-"""Flower 1.8's client, for the shard that is the argument."""
+"""A Flower 1.8 client. The argument is its shard index."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Flower 1.8's server: federated averaging of five clients, for as many rounds as the argument says."""
+"""A Flower 1.8 server that runs FedAvg over five clients. The argument is the number of rounds."""
 
 import sys
 
@@ -9,7 +9,7 @@ from bench.peers.foreign.task import SHARDS, Task, Weights, now, tell
 
 
 def main() -> None:
-    """Serve."""
+    """Run the server."""
     task = Task(None, judges=True)
 
     def judge(round_: int, weights: Weights, _: object) -> tuple[float, dict[str, float]]:

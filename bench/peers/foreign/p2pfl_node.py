@@ -1,4 +1,4 @@
-"""One node of p2pfl. Arguments: its number, the first node's port, rounds. Node 0 begins, and reports its models."""
+"""A node of the p2pfl library. Arguments: index, first port, rounds. Node 0 starts training and reports its models."""
 
 import copy
 import sys
@@ -19,7 +19,7 @@ from bench.peers.foreign.task import SHARDS, Task, Weights, now, tell
 
 
 class Model(P2PFLModel):
-    """Weights as arrays: its ``model`` is a list of them."""
+    """A p2pfl model whose ``model`` attribute is a list of NumPy arrays."""
 
     def get_parameters(self) -> Weights:
         """Return the arrays."""
@@ -33,7 +33,7 @@ class Model(P2PFLModel):
         self.model = [np.asarray(array) for array in params]
 
     def build_copy(self, **kwargs: Any) -> "Model":
-        """Return a copy, with other arguments."""
+        """Return a copy, constructed with ``kwargs``."""
         return Model(copy.copy(self.model), **kwargs)
 
     def get_framework(self) -> str:
@@ -42,7 +42,7 @@ class Model(P2PFLModel):
 
 
 class PlainLearner(Learner):
-    """Trains with the loop that all libraries use, not with Lightning, and leaves judging to the aggregation."""
+    """Trains with the shared PyTorch loop instead of Lightning, and leaves evaluation to ``ReportingFedAvg``."""
 
     def __init__(self, task: Task) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ class PlainLearner(Learner):
         """Do nothing: an epoch is short."""
 
     def evaluate(self) -> dict[str, float]:
-        """Return nothing, so that no round waits for it."""
+        """Return no metrics, so that evaluation doesn't delay the round."""
         return {}
 
     def get_framework(self) -> str:
@@ -70,7 +70,7 @@ class PlainLearner(Learner):
 
 
 class ToldFedAvg(FedAvg):
-    """Federated averaging that reports each finished mean."""
+    """FedAvg that evaluates and reports each aggregated model."""
 
     def __init__(self, task: Task) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class ToldFedAvg(FedAvg):
         self._round = 0
 
     def wait_and_get_aggregation(self, *arguments: Any, **named: Any) -> Any:
-        """Return the round's mean."""
+        """Return the round's aggregated model."""
         model = super().wait_and_get_aggregation(*arguments, **named)
         at = now()
         self._round += 1

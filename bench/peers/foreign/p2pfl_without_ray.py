@@ -1,4 +1,4 @@
-"""Runs ``p2pfl_node`` without Ray, which p2pfl starts on import unless a setting forbids it."""
+"""Runs ``p2pfl_node`` without Ray, which p2pfl starts on import unless it is disabled."""
 
 import runpy
 

@@ -1,4 +1,4 @@
-"""The task for all foreign libraries: the paper's network, a shard of MNIST, and the usual training loop."""
+"""The task shared by the other frameworks: the paper's network, an MNIST shard, and a standard training loop."""
 
 import json
 import os
@@ -20,11 +20,11 @@ SHARDS = 5
 
 
 class Task:
-    """One shard, and the network that learns from it. Sets PyTorch to one thread.
+    """One shard and the network that trains on it. Limits PyTorch to one thread.
 
     Args:
-        shard: from 0; None for a process that only judges.
-        judges: whether the held-out images are needed.
+        shard: the zero-based shard index; None for a process that only evaluates.
+        evaluates: whether to load the test set.
     """
 
     def __init__(self, shard: int | None, *, judges: bool) -> None:
@@ -38,11 +38,11 @@ class Task:
 
     @property
     def samples(self) -> int:
-        """How many images the shard has."""
+        """The number of images in the shard."""
         return 0 if self._examples is None else len(self._examples[1])
 
     def weights(self) -> Weights:
-        """Return the network's weights. A fresh network has the same ones in every process."""
+        """Return the network's weights. The initial weights are the same in every process."""
         return [tensor.numpy().copy() for tensor in self._network.state_dict().values()]
 
     def train(self, base: Weights, round_: int) -> Weights:
@@ -63,9 +63,9 @@ class Task:
         return self.weights()
 
     def accuracy(self, model: Weights) -> float:
-        """Return the share of the held-out images that a model gets right, 0 to 1."""
+        """Return a model's accuracy on the test set, from 0 to 1."""
         if self._held_out is None:
-            raise RuntimeError("there is nothing held out")
+            raise RuntimeError("the test set is not loaded")
         images, labels = self._held_out
         self._load_weights(model)
         with torch.inference_mode():
@@ -82,7 +82,7 @@ class Task:
 
 
 def mean(updates: Sequence[Weights]) -> Weights:
-    """Return the mean of updates whose shards have the same size."""
+    """Return the unweighted mean of updates, which is FedAvg for shards of equal size."""
     return [np.mean(arrays, axis=0, dtype=np.float32) for arrays in zip(*updates, strict=True)]
 
 

@@ -1,4 +1,4 @@
-"""The ServerApp: federated averaging over all five nodes, judged after each round."""
+"""The ServerApp: FedAvg over all five nodes, with centralized evaluation after each round."""
 
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
