@@ -1,15 +1,15 @@
-# Lets the nodes with p2pfl_node_join in that are no members yet: prepares them as site.yml does, then has the leader
-# add them. Nobody else restarts.
-- name: Prepare all machines, the new one among them
+# Adds the nodes that have p2pfl_node_join set and are not members yet: provisions them with site.yml, then has the
+# leader add them. No other node restarts.
+- name: Provision all machines, including the new ones
   ansible.builtin.import_playbook: site.yml
 
-- name: Let the new nodes in
+- name: Add the new nodes
   hosts: p2pfl_node
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Let it in
+    - name: Add the node
       ansible.builtin.import_role:
         name: p2pfl_node
         tasks_from: let_in

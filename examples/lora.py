@@ -1,7 +1,7 @@
-"""A Hugging Face model in a study, of which only the LoRA adapters travel: lora.py PART OF.
+"""Federated LoRA fine-tuning of a Hugging Face model: lora.py SHARD SHARDS.
 
-The model here is small and untrained, so that the example runs anywhere. Take your own by
-``AutoModelForSequenceClassification.from_pretrained``: each site needs the same one, and it never leaves the site.
+Only the adapters and the classifier head are exchanged. The base model is small and untrained, so that the example runs
+anywhere. Load your own with ``AutoModelForSequenceClassification.from_pretrained``: every site needs the same one.
 """
 
 import sys
@@ -10,12 +10,12 @@ import torch
 
 from p2pfl_node import Site, declare_operators
 
-declare_operators()  # peft imports torchvision, which fails beside a PyTorch for the CPU alone without this
+declare_operators()  # peft imports torchvision, which otherwise fails with a CPU-only PyTorch
 
-from peft import LoraConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict  # noqa: E402 - as said
-from transformers import BertConfig, BertForSequenceClassification  # noqa: E402 - as said
+from peft import LoraConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict  # noqa: E402 - see above
+from transformers import BertConfig, BertForSequenceClassification  # noqa: E402 - see above
 
-part, of = map(int, sys.argv[1:])
+shard, shards = map(int, sys.argv[1:])
 
 torch.manual_seed(0)
 config = BertConfig(vocab_size=128, hidden_size=64, num_hidden_layers=2, num_attention_heads=4, intermediate_size=128)
@@ -24,25 +24,25 @@ model = get_peft_model(
     LoraConfig(r=8, target_modules=["query", "value"], modules_to_save=["classifier"], task_type="SEQ_CLS"),
 )
 
-random = torch.Generator().manual_seed(part)
-texts = torch.randint(97, 123, (300, 12), generator=random)
+rng = torch.Generator().manual_seed(shard)
+texts = torch.randint(97, 123, (300, 12), generator=rng)
 labels = (texts == ord("a")).any(1).long()  # does the word have an "a"?
 
 
 def adapters() -> dict[str, torch.Tensor]:
-    """Return what the sites train together."""
+    """Return the trainable weights, which the sites share."""
     return {name: tensor.detach().clone() for name, tensor in get_peft_model_state_dict(model).items()}
 
 
 with Site() as site:
     for work in site.work(first=adapters()):
         set_peft_model_state_dict(model, work.weights)
-        optimizer = torch.optim.AdamW((each for each in model.parameters() if each.requires_grad), lr=5e-3)
-        for some in torch.randperm(len(labels)).split(30):
+        optimizer = torch.optim.AdamW((param for param in model.parameters() if param.requires_grad), lr=5e-3)
+        for batch in torch.randperm(len(labels)).split(30):
             optimizer.zero_grad()
-            loss = model(input_ids=texts[some], labels=labels[some]).loss
+            loss = model(input_ids=texts[batch], labels=labels[batch]).loss
             loss.backward()
             optimizer.step()
-        travels = sum(tensor.numel() for tensor in adapters().values())
-        print(f"round {work.round}: loss {loss.item():.3f}; {travels} numbers travel", flush=True)
+        size = sum(tensor.numel() for tensor in adapters().values())
+        print(f"round {work.round}: loss {loss.item():.3f}; {size} parameters sent", flush=True)
         work.submit(adapters(), samples=len(labels))

@@ -1,4 +1,4 @@
-"""Logistic regression of scikit-learn in a study: scikit_learn.py PART OF."""
+"""Federated logistic regression with scikit-learn: scikit_learn.py SHARD SHARDS."""
 
 import sys
 
@@ -8,17 +8,17 @@ from sklearn.linear_model import SGDClassifier
 
 from p2pfl_node import Site
 
-part, of = map(int, sys.argv[1:])
-images, labels = (values[part::of] for values in load_digits(return_X_y=True))
+shard, shards = map(int, sys.argv[1:])
+images, labels = (values[shard::shards] for values in load_digits(return_X_y=True))
 images = images / 16
 
-model = SGDClassifier(loss="log_loss", alpha=1e-4, random_state=part)
+model = SGDClassifier(loss="log_loss", alpha=1e-4, random_state=shard)
 model.partial_fit(images, labels, classes=np.arange(10))
 model.coef_, model.intercept_ = np.zeros((10, 64)), np.zeros(10)
 
 
 def weights() -> dict[str, np.ndarray]:
-    """Return what the sites have in common: the coefficients."""
+    """Return the coefficients, which the sites share."""
     return {"coef": model.coef_.astype(np.float32), "intercept": model.intercept_.astype(np.float32)}
 
 
@@ -27,7 +27,7 @@ with Site() as site:
         model.coef_ = work.weights["coef"].astype(float)
         model.intercept_ = work.weights["intercept"].astype(float)
         score = model.score(images, labels)
-        print(f"round {work.round}: all sites' model is right on {score:.1%} of this site's rows", flush=True)
+        print(f"round {work.round}: global model accuracy on local data: {score:.1%}", flush=True)
         for _ in range(5):
             model.partial_fit(images, labels)
         work.submit(weights(), samples=len(labels))

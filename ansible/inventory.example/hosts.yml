@@ -1,4 +1,4 @@
-# Copy this folder, and change what is here. A machine's name in this file is its node's name.
+# Copy this directory and edit it. A host's inventory name is its node name.
 p2pfl_node:
   hosts:
     node1:
@@ -16,7 +16,7 @@ p2pfl_node:
     node5:
       ansible_host: 192.0.2.15
       p2pfl_node_data: {digits: {source: digits, shard: 4, shards: 5}}
-    # Later, a node that joins the running cluster (add_node.yml):
+    # A node that joins the running cluster later (add_node.yml):
     # node6:
     #   ansible_host: 192.0.2.16
     #   p2pfl_node_join: true
@@ -25,10 +25,10 @@ p2pfl_node:
     ansible_user: operator
     p2pfl_node_cluster: example
     p2pfl_node_repository_url: https://packages.example.com/p2pfl-node
-    # As make repo wrote it beside the packages; compare its fingerprint once: gpg --show-keys FILE
+    # The public key that make repo wrote next to the packages. Verify its fingerprint once: gpg --show-keys FILE
     p2pfl_node_repository_key: RPM-GPG-KEY-p2pfl-node
-    # What the cluster learns first; without this line, the digits. How to write the file: docs/studies.md
+    # The cluster's first study; by default it trains on the bundled digits. File format: docs/studies.md
     # p2pfl_node_study: /home/operator/mortgages.toml
-    # Tables of node.toml, the same on every node. Every key: docs/configuration.md
+    # Sections of node.toml, the same on every node. Reference: docs/configuration.md
     p2pfl_node_settings:
       consensus: {period_s: 86400}

@@ -1,1 +1,1 @@
-"""The configuration of a node: its file, its template, its reload."""
+"""Node configuration and study files: loading, validation, rendering and reloading."""

@@ -1,9 +1,9 @@
-"""A ready cluster on disk: authority, and for each node its configuration, identity and state folder.
+"""Creates a cluster on disk: a CA, and each node's configuration, TLS identity and state directory.
 
     DIR/ca/ca.pem, ca.key, issued/
     DIR/node0/node.toml, study.toml, tls/ca.pem, tls/node.pem, tls/node.key, state/
 
-It is built in a hidden folder beside DIR, and renamed at the end. So DIR is never incomplete.
+The tree is built in a hidden sibling of DIR and then renamed, so DIR is never incomplete.
 """
 
 import ipaddress
@@ -48,7 +48,7 @@ from appliance.pki.trust_store import TrustStore
 from appliance.storage.files import fsync_folder, write_atomically
 
 _PORTS_PER_NODE = 10
-_OPERATOR = 2  # added to the first of a node's ports
+_OPERATOR = 2  # offset from a node's first port
 _LAST_PORT = 65535
 STUDY = "study.toml"
 _PUBLIC, _PRIVATE = 0o644, 0o600
@@ -56,29 +56,29 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 def privacy_for(nodes: int) -> Privacy:
-    """Return the privacy settings of a new cluster's first study: with enough nodes, nobody reads single updates.
+    """Return the privacy settings for a new cluster's first study: secure aggregation if there are enough nodes.
 
-    The sites count as trusting each other, because one person makes this cluster and has the keys of all nodes.
+    The sites are marked as trusted, because one person creates this cluster and holds the keys of all nodes.
     """
     return Privacy("sum" if nodes >= LEAST_UPDATES else "sealed", trusted_sites=True)
 
 
 class ClusterPlan(Struct, frozen=True, kw_only=True):
-    """Describes the cluster to make.
+    """Specification of a cluster to create.
 
     Attributes:
-        nodes: how many nodes; their names are node0, node1 and so on.
-        hosts: one address for all nodes, or one for each.
-        base_port: the mesh's. The next port is for consensus, the one after for the operator API. The second node on
-            the same host has ports that are higher by 10, and so on.
-        name: the cluster's.
-        protocol: whose rules the cluster has from its start.
-        data: the source of the nodes' data. Node i gets shard ``data.shard`` + i. The number of shards is
-            ``data.shards``, or the number of nodes if that is larger.
-        each: each node's own data, if they don't share one data set; all with the same source.
-        consensus, envelopes, machine, code: the same on every node.
-        task, training, rounds, aggregation, delivery, privacy, initial: the first study's, which starts by itself. The
-            default of ``privacy`` is the paper's exchange; new clusters get ``privacy_for`` instead.
+        nodes: the number of nodes, which are named node0, node1 and so on.
+        hosts: one address for all nodes, or one per node.
+        base_port: the mesh port. The next port is for consensus, the one after for the operator API. Each further
+            node on the same host adds 10 to all three.
+        name: the cluster name.
+        protocol: the protocol version that the cluster starts with.
+        data: the nodes' data source. Node i gets shard ``data.shard`` + i. The number of shards is ``data.shards``,
+            or the number of nodes if that is larger.
+        each: per-node data settings, used instead of sharding one dataset. All must have the same source.
+        consensus, envelopes, machine, code: settings shared by all nodes.
+        task, training, rounds, aggregation, delivery, privacy, initial: settings of the first study, which starts
+            automatically. ``privacy`` defaults to the paper's sealed exchange; new clusters use ``default_privacy``.
     """
 
     nodes: int = 5
@@ -116,28 +116,28 @@ class ClusterPlan(Struct, frozen=True, kw_only=True):
 
 
 def create_cluster(folder: Path, plan: ClusterPlan) -> list[Path]:
-    """Make a cluster; return the configuration file of each node.
+    """Create a cluster and return the path of each node's configuration file.
 
     Raises:
-        OperatorError: the plan can't work, or the folder is not empty. Then nothing was written.
+        OperatorError: the plan is invalid, or the directory is not empty. Nothing is written in that case.
     """
     _check(plan)
     folder = folder.absolute()
     if folder.is_symlink() or (folder.exists() and not (folder.is_dir() and not any(folder.iterdir()))):
-        what = "holds a cluster already" if (folder / "ca").exists() else "exists already and is not an empty folder"
-        raise OperatorError(f"{folder}: {what}; nothing was changed, choose another folder")
+        what = "already contains a cluster" if (folder / "ca").exists() else "exists and is not an empty directory"
+        raise OperatorError(f"{folder}: {what}; nothing was changed, choose another directory")
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         draft = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
     except OSError as error:
-        raise OperatorError(f"{folder.parent}: can't be written ({error.strerror}); choose another folder") from None
+        raise OperatorError(f"{folder.parent}: can't be written ({error.strerror}); choose another directory") from None
     try:
         _build(draft, plan)
-        # Replaces only an empty folder, so two commands can't mix their files.
+        # rename() only replaces an empty directory, so concurrent commands can't mix their files.
         os.rename(draft, folder)
         fsync_folder(folder.parent)
     except OSError as error:
-        raise OperatorError(f"{folder}: can't be made ({error.strerror or error}); nothing is left of it") from None
+        raise OperatorError(f"{folder}: can't be created ({error.strerror or error}); no files were left") from None
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return [folder / node / "node.toml" for node in _members(plan)]
@@ -145,12 +145,12 @@ def create_cluster(folder: Path, plan: ClusterPlan) -> list[Path]:
 
 def _check(plan: ClusterPlan) -> None:
     if plan.nodes < 1:
-        raise OperatorError("a cluster has at least one node")
+        raise OperatorError("a cluster needs at least one node")
     if len(plan.hosts) not in {1, plan.nodes}:
-        raise OperatorError(f"{len(plan.hosts)} hosts are given for {plan.nodes} nodes; give one for all, or one each")
+        raise OperatorError(f"{len(plan.hosts)} hosts given for {plan.nodes} nodes; give one for all, or one per node")
     for host in plan.hosts:
-        if not host or host.split() != [host] or host in {"0.0.0.0", "::"}:  # noqa: S104 - to be refused
-            raise OperatorError(f"the host {host!r} must be an address or a name at which the other nodes reach it")
+        if not host or host.split() != [host] or host in {"0.0.0.0", "::"}:  # noqa: S104 - rejected, not bound
+            raise OperatorError(f"the host {host!r} must be an address or hostname that the other nodes can reach")
     last = max(member.mesh_port for member in _members(plan).values()) + _OPERATOR
     if plan.base_port < 1 or last > _LAST_PORT:
         raise OperatorError(f"base port {plan.base_port} would need ports up to {last}; they must be 1 to {_LAST_PORT}")
@@ -158,7 +158,7 @@ def _check(plan: ClusterPlan) -> None:
         raise OperatorError(problem)
     if not _NAME.fullmatch(plan.name):
         raise OperatorError(
-            f"the cluster name {plan.name!r} must be 1 to 64 letters, digits, dots, hyphens, underlines"
+            f"the cluster name {plan.name!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
         )
 
 
@@ -168,14 +168,14 @@ def _members(plan: ClusterPlan) -> dict[NodeName, Member]:
         host = plan.hosts[number % len(plan.hosts)]
         port = plan.base_port + _PORTS_PER_NODE * taken[_machine(host)]
         taken[_machine(host)] += 1
-        # Only this engine uses the second port.
+        # Only raftos uses a separate consensus port.
         own = {"consensus_port": port + 1} if plan.consensus.engine == "raftos" else {}
         members[f"node{number}"] = Member(host, port, **own)
     return members
 
 
 def _machine(host: str) -> str:
-    """Return the same value for all names of this machine that are known without DNS."""
+    """Normalize a host name, mapping every loopback address to "localhost". Does not query DNS."""
     try:
         is_here = ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -205,7 +205,7 @@ def _build(draft: Path, plan: ClusterPlan) -> None:
         write_atomically(file, template.render(_config(plan, members, node, number)).encode(), _PUBLIC)
         write_atomically(home / STUDY, render_study(plan.study).encode(), _PUBLIC)
         config.load(file)
-        parse_study((home / STUDY).read_text(encoding="utf-8"), home / STUDY)  # a table's options come later
+        parse_study((home / STUDY).read_text(encoding="utf-8"), home / STUDY)  # tabular options are added later
         fsync_folder(home)
     fsync_folder(draft)
 

@@ -1,4 +1,4 @@
-"""The configuration of a node: one frozen typed object, read once from TOML."""
+"""Node configuration: an immutable, typed object loaded from ``node.toml``."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +33,7 @@ LAST_PORT = 65535
 
 
 class Config(Section, frozen=True):
-    """The whole file. Relative paths in it are relative to the file's folder."""
+    """Contents of ``node.toml``. Relative paths are resolved against the file's directory."""
 
     node: NodeName
     cluster: Cluster
@@ -50,7 +50,7 @@ class Config(Section, frozen=True):
 
     @property
     def me(self) -> Member:
-        """This node's own entry among the members."""
+        """This node's entry in ``cluster.members``."""
         return self.cluster.members[self.node]
 
     @property
@@ -65,19 +65,19 @@ class Config(Section, frozen=True):
 
 
 def load(path: Path) -> Config:
-    """Read, check and resolve a configuration file.
+    """Read and validate a configuration file, and resolve its paths.
 
     Raises:
-        ConfigurationError: with the file, the key and the allowed values.
+        ConfigurationError: the message names the file, the key and the allowed values.
     """
-    text = read(path, "; name the file with --config or P2PFL_CONFIG")
+    text = read(path, "; specify the file with --config or P2PFL_CONFIG")
     config: Config = _resolved(typed(text, Config, path), path.parent.resolve())
     _check(config, path)
     return config
 
 
 def _resolved(value: Any, folder: Path) -> Any:
-    """Return the same with all paths in it absolute."""
+    """Return a copy of ``value`` with every path made absolute, recursively."""
     if isinstance(value, Path):
         return folder / value
     if isinstance(value, dict):
@@ -89,27 +89,27 @@ def _resolved(value: Any, folder: Path) -> Any:
 
 
 def _check(config: Config, path: Path) -> None:
-    """Refuse a configuration that has valid types but can't work."""
+    """Reject a configuration that has valid types but is inconsistent."""
     members = config.cluster.members
 
     def refuse(key: str, problem: str) -> None:
         raise ConfigurationError(f"{path}: {key}: {problem}")
 
     if config.node not in members:
-        refuse("node", f"{config.node} is not among cluster.members ({', '.join(sorted(members))})")
+        refuse("node", f"{config.node} is not in cluster.members ({', '.join(sorted(members))})")
     if config.cluster.join and len(members) == 1:
-        refuse("cluster.join", "is true, and cluster.members names no other node: list those of the running cluster")
+        refuse("cluster.join", "is true, but cluster.members has no other node: list the running cluster's members")
     if config.cluster.join and config.consensus.engine == "raftos":
-        refuse("cluster.join", "is true, and the engine raftos knows no nodes that join")
+        refuse("cluster.join", "is true, but the raftos engine does not support adding nodes")
     if config.consensus.engine == "raftos" and config.consensus.raftos_secret is None:
-        refuse("consensus.raftos_secret", "is missing: raftos needs 32 random bytes in a file, the same everywhere")
+        refuse("consensus.raftos_secret", "is missing: raftos needs a file of 32 random bytes, the same on all nodes")
     _check_addresses(config.cluster, config.consensus.engine, refuse)
     timing = config.consensus
     if timing.election_timeout_s < 3 * timing.heartbeat_interval_s:
         refuse(
             "consensus.election_timeout_s",
-            f"is {timing.election_timeout_s} s, and must be at least three heartbeats "
-            f"({3 * timing.heartbeat_interval_s:g} s), so that one lost heartbeat starts no election",
+            f"is {timing.election_timeout_s} s, but must be at least three heartbeats "
+            f"({3 * timing.heartbeat_interval_s:g} s), so that one lost heartbeat does not trigger an election",
         )
     if timing.period_s < 10 * timing.election_timeout_s:
         refuse("consensus.period_s", f"must be at least ten election timeouts ({10 * timing.election_timeout_s:g} s)")
@@ -126,14 +126,14 @@ def _check(config: Config, path: Path) -> None:
 def _check_data(config: Config, refuse: Callable[[str, str], None]) -> None:
     for name, data in config.data.items():
         if data.shard >= data.shards:
-            refuse(f"data.{name}.shard", f"is {data.shard}, and must be below shards ({data.shards})")
+            refuse(f"data.{name}.shard", f"is {data.shard}, but must be less than shards ({data.shards})")
         if data.source == "mnist" and data.path is None:
-            refuse(f"data.{name}.path", "is missing; source mnist needs the folder that holds MNIST/raw")
+            refuse(f"data.{name}.path", "is missing; source mnist needs the directory that contains MNIST/raw")
         if data.source == "table" and data.path is None:
-            refuse(f"data.{name}.path", "is missing; source table needs the file")
+            refuse(f"data.{name}.path", "is missing; source table needs the path of the file")
         for column, own in () if data.columns is msgspec.UNSET else data.columns.items():
             if own is True or own == "":
-                refuse(f"data.{name}.columns.{column}", "must be what this site calls it, or false: it has none")
+                refuse(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
 
 
 def _check_ports(config: Config, refuse: Callable[[str, str], None]) -> None:
@@ -141,11 +141,11 @@ def _check_ports(config: Config, refuse: Callable[[str, str], None]) -> None:
         refuse("operator.port", f"is {config.operator.port}, the same as this node's mesh port")
     metrics = config.operator.metrics
     if metrics is not None and not 1 <= int(metrics.rpartition(":")[2]) <= LAST_PORT:
-        refuse("operator.metrics", f"is {metrics}, and a port is 1 to {LAST_PORT}")
+        refuse("operator.metrics", f"is {metrics}, but the port must be 1 to {LAST_PORT}")
 
 
 def _check_addresses(cluster: Cluster, engine: str, refuse: Callable[[str, str], None]) -> None:
-    """Refuse two members with one address, mostly a copied table, and more members than consensus can store."""
+    """Reject duplicate member addresses (usually a copied table), and more members than consensus can store."""
     members = cluster.members
     try:
         check_size(membership_of(cluster))
@@ -156,4 +156,7 @@ def _check_addresses(cluster: Cluster, engine: str, refuse: Callable[[str, str],
         for name, member in members.items():
             other = taken.setdefault((member.host, getattr(member, port)), name)
             if other != name:
-                refuse(f"cluster.members.{name}.{port}", f"{member.host}:{getattr(member, port)} is {other}'s already")
+                refuse(
+                    f"cluster.members.{name}.{port}",
+                    f"{member.host}:{getattr(member, port)} is already used by {other}",
+                )

@@ -1,4 +1,4 @@
-"""Changes to a running node's configuration: which apply at once, and which need a restart (pure)."""
+"""Configuration reload: splits changes into those that apply immediately and those that need a restart. No I/O."""
 
 from dataclasses import dataclass
 
@@ -10,17 +10,17 @@ LIVE: dict[str, frozenset[str]] = {
     "logging": frozenset({"level"}),
     "trainer": frozenset({"hours"}),
 }
-"""The keys that take effect without a restart, by section: ``level`` from the next log line on, ``hours`` at once."""
+"""Keys that take effect without a restart, by section: ``level`` from the next log line, ``hours`` immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reloaded:
-    """The changes after a configuration file was read again.
+    """Result of reloading the configuration file.
 
     Attributes:
-        config: the configuration from now on: the old one, with the new values of the ``LIVE`` keys.
-        applied: these changes, such as "rounds.interval_s: 60.0 -> 30.0".
-        at_restart: all other changed keys, which take effect when the node restarts.
+        config: the effective configuration: the old one with the new values of ``RELOADABLE_KEYS``.
+        applied: descriptions of the applied changes, in the form "section.key: old -> new".
+        needs_restart: all other changed keys, which take effect at the next restart.
     """
 
     config: Config
@@ -29,7 +29,7 @@ class Reloaded:
 
 
 def reloaded(old: Config, new: Config) -> Reloaded:
-    """Compare the configuration in force with the file's, key by key."""
+    """Compare the running configuration with the new one, and apply the changes to reloadable keys."""
     applied, at_restart, sections = [], [], {}
     for name in old.__struct_fields__:
         before, after = getattr(old, name), getattr(new, name)

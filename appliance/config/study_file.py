@@ -1,4 +1,4 @@
-"""Study files: read, checked, and written."""
+"""Loading, validation and rendering of study files."""
 
 import tomllib
 from collections.abc import Mapping
@@ -16,50 +16,51 @@ from appliance.config.toml import converted, read, typed
 from appliance.trainer.tabular import options
 
 OTHER_STUDY = "study:"
-"""Begins ``Study.initial`` if that names another study."""
+"""Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 _IN_PROGRAM = "the study"
-"""Used instead of a file's name in errors."""
-_UNSAID = "privacy.exchange is missing, so it is sealed: each leader reads every site's update. "
+"""Replaces the file name in errors about a study that was given as a mapping."""
+_UNSAID = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
 
 def load_study(path: Path) -> Study:
-    """Read a study file. Raises ConfigurationError, which has the file, the key and the allowed values."""
+    """Read a study file. Raises ConfigurationError with the file, the key and the allowed values."""
     return _with_options(parse_study(read(path), path), path)
 
 
 def load_with_notice(path: Path, members: int) -> tuple[Study, str]:
-    """Read a study file. Return the study, and a sentence for its operator if leaders will read updates.
+    """Read a study file. Return the study, and a warning if it omits secure aggregation without saying so.
 
-    The sentence is empty if the file names an exchange, or if a cluster with this many members has no choice.
+    The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
+    this many members.
     """
-    text = read(path)  # once: it may be a pipe
+    text = read(path)  # read only once: it may be a pipe
     study = _with_options(parse_study(text, path), path)
     if "exchange" in tomllib.loads(text).get("privacy", {}) or not can_sum(study, members):
         return study, ""
-    without = "" if study.delivery == Delivery() else ", without the section [delivery]"
-    return study, f'{_UNSAID}exchange = "sum" hides them{without}.'
+    without = "" if study.delivery == Delivery() else ", and remove the [delivery] section"
+    return study, f'{_UNSAID}For secure aggregation, set exchange = "sum"{without}.'
 
 
 def study_of(content: Mapping[str, object]) -> Study:
-    """Return a study from the content of a study file as a mapping. Raises ConfigurationError.
+    """Build a study from a mapping with the structure of a study file. Raises ConfigurationError.
 
-    The mapping may have NumPy's numbers, because programs that compare settings often use them.
+    NumPy scalars and arrays are accepted, because hyperparameter sweeps often produce them.
     """
     try:
         plain = msgspec.json.decode(msgspec.json.encode(content, enc_hook=_plain), type=dict[str, object])
     except (TypeError, msgspec.MsgspecError) as error:
-        raise ConfigurationError(f"the study is not what a study file can hold: {error}") from None
+        raise ConfigurationError(f"the study can't be represented as a study file: {error}") from None
     return _with_options(_checked(converted(plain, Study, _IN_PROGRAM), _IN_PROGRAM), _IN_PROGRAM)
 
 
 def _plain(value: Any) -> object:
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
-    raise TypeError(f"{type(value).__name__} is no text, number, true, false, list or table")
+    raise TypeError(f"{type(value).__name__} is not a string, number, boolean, list or table")
 
 
 def _with_options(study: Study, path: Path | str) -> Study:
-    """Return the study if its task's options are valid, as far as that can be checked without the task's code."""
+    """Validate the task options as far as possible without the task's code, and return the study."""
     if study.task.name == "tabular":
         try:
             options.parse(study.task.options)
@@ -69,9 +70,9 @@ def _with_options(study: Study, path: Path | str) -> Study:
 
 
 def read_initial(study: Study, folder: Path) -> bytes | None:
-    """Return the bytes of the file that ``study.initial`` names, if it names one. Raises ConfigurationError.
+    """Return the initial model file that ``study.initial`` names, or None if it names no file.
 
-    ``folder``: the study file's.
+    A relative path is resolved against ``base_dir``, the study file's directory. Raises ConfigurationError.
     """
     if study.initial is None or study.initial.startswith(OTHER_STUDY):
         return None
@@ -83,7 +84,7 @@ def read_initial(study: Study, folder: Path) -> bytes | None:
 
 
 def parse_study(text: str, path: Path | str) -> Study:
-    """Parse a study file's text. Raises ConfigurationError, which has ``path`` as the file's name."""
+    """Parse the text of a study file. Raises ConfigurationError; ``path`` is only used in its message."""
     return _checked(typed(text, Study, path), path)
 
 
@@ -94,7 +95,7 @@ def _checked(study: Study, path: Path | str) -> Study:
 
 
 def render_study(study: Study) -> str:
-    """Return the file's text; reading it gives the same study. Defaults are left out, except the task."""
+    """Render a study as TOML that parses to the same study. Most default values are omitted."""
     told = {key: value for key in ("name", "description", "initial") if (value := getattr(study, key))}
     task, more = msgspec.structs.replace(study.task, options={}), study.task.options
     parts = [lines(told), section("task", task, shown=("name", "data"))]

@@ -1,4 +1,4 @@
-"""Writes a configuration as a TOML file for people, with the keys that an operator must know or may want to change."""
+"""Renders a configuration as commented TOML, with the keys that an operator needs to know or may want to change."""
 
 import re
 from collections.abc import Mapping
@@ -13,24 +13,24 @@ from appliance.config.config import Config
 Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
 _HEAD = """\
-# A node of p2pfl-node. Relative paths are relative to this file. Unknown keys are errors.
-# Check it with: p2pfl-node check --config node.toml
+# p2pfl-node configuration. Relative paths are relative to this file. Unknown keys are errors.
+# Validate it with: p2pfl-node check --config node.toml
 """
 _COMMENTS = {
-    "cluster": "The whole cluster, this node included; the same on every node.",
+    "cluster": "All cluster members, including this node. Must be the same on every node.",
     "identity": "The private key must be readable by its owner only (mode 0600).",
-    "studies": "Which studies may use this site's data: those that its operator approves (ask), or all.",
-    "trainer": "What training may take of this machine, and when.",
-    "rounds": "A round opens every interval_s, and closes when all live sites have delivered, or at deadline_s.",
-    "models": "Which committed models stay on disk: p2pfl-node model can list, export and go back to them.",
-    "consensus": "One node leads for period_s, then hands over.",
-    "operator": "The console and what may be read, on this machine's loopback address.",
+    "studies": "Studies that may use this site's data: only those that the operator approves (ask), or all.",
+    "trainer": "Resource limits and training hours for this machine.",
+    "rounds": "A round opens every interval_s, and closes when all live sites have sent updates, or at deadline_s.",
+    "models": "Retention of committed models. p2pfl-node model can list, export and roll back to them.",
+    "consensus": "A leader serves for period_s, then transfers leadership.",
+    "operator": "The console and the read-only API, on this machine's loopback address.",
 }
-_DATA = "# What studies call this data, and where this site's part of it lies.\n"
+_DATA = "# A dataset: the name that studies use for it, and its location at this site.\n"
 
 
 def render(config: Config) -> str:
-    """Return the file's text; reading it gives the same configuration."""
+    """Render a configuration as TOML that parses to the same configuration."""
     members = config.cluster.members
     parts = [
         _HEAD,
@@ -58,7 +58,7 @@ def _place(member: Member) -> dict[str, Value]:
 
 
 def section(name: str, content: Struct, shown: tuple[str, ...] = ()) -> str:
-    """Return a table with the keys that differ from their defaults, and those in ``shown``. The table may be empty."""
+    """Render a table with the non-default keys and those in ``always_show``. Return "" if there are none."""
     defaults = type(content)()
     fields = {key: value for key, value in _fields(content).items() if key in shown or value != getattr(defaults, key)}
     return _table(name, fields) if fields else ""
@@ -75,18 +75,18 @@ def _table(name: str, fields: Mapping[str, Value]) -> str:
 
 
 def _fields(section: Struct) -> dict[str, Value]:
-    """Return a section's keys and values, without those that are None: TOML has no null."""
+    """Return a section's fields, omitting None and unset values: TOML has no null."""
     values = {key: getattr(section, key) for key in section.__struct_fields__}
     return {key: value for key, value in values.items() if value is not None and value is not UNSET}
 
 
 def lines(fields: Mapping[str, Value]) -> str:
-    """Return keys and values as TOML lines."""
+    """Render ``key = value`` lines."""
     return "".join(f"{_key(key)} = {_value(value)}\n" for key, value in fields.items())
 
 
 def tables(place: str, content: Mapping[str, Any]) -> str:
-    """Return a table. Inner tables that contain tables get their own header: one line would be too long."""
+    """Render a nested table. Subtables that contain tables get their own header, to keep lines short."""
     inner = {
         key: value
         for key, value in content.items()
@@ -97,7 +97,7 @@ def tables(place: str, content: Mapping[str, Any]) -> str:
 
 
 def _key(name: str) -> str:
-    """Quote a key if TOML would misread it: a dot, for example, means a table within a table."""
+    """Quote a key unless it is a valid bare key. An unquoted dot, for example, would denote a subtable."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
 
 

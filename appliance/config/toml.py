@@ -1,4 +1,4 @@
-"""Reads a TOML file into a typed value. A mistake becomes one sentence with the key and the allowed values."""
+"""Parses TOML files into typed values. Errors are one sentence that names the key and the allowed values."""
 
 import tomllib
 from pathlib import Path
@@ -15,14 +15,14 @@ T = TypeVar("T")
 
 
 def read(path: Path, hint: str = "") -> str:
-    """Return a file's text, without the byte order mark from Windows. Raises ConfigurationError.
+    """Return a file's text without any byte order mark. Raises ConfigurationError.
 
-    ``hint``: added to the error if the file is missing.
+    ``hint`` is appended to the message if the file is missing.
     """
     try:
         return path.read_text(encoding="utf-8-sig")
     except PermissionError:
-        raise ConfigurationError(f"{path}: you may not read it: {advice(path.parent)}") from None
+        raise ConfigurationError(f"{path}: permission denied: {advice(path.parent)}") from None
     except OSError as error:
         raise ConfigurationError(f"{path}: can't be read ({error.strerror}){hint}") from None
     except UnicodeDecodeError:
@@ -30,12 +30,12 @@ def read(path: Path, hint: str = "") -> str:
 
 
 def typed(text: str, kind: type[T], path: Path | str) -> T:
-    """Parse a file's text. Raises ConfigurationError, which has ``path`` as the file's name."""
+    """Parse TOML text into a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
     return converted(_parsed(text, path), kind, path)
 
 
 def converted(content: dict[str, object], kind: type[T], path: Path | str) -> T:
-    """Convert a file's content to a typed value. Raises ConfigurationError, which has ``path`` as the file's name."""
+    """Convert parsed TOML to a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
     try:
         return msgspec.convert(content, kind, dec_hook=_decode_path)
     except msgspec.ValidationError as error:
@@ -48,15 +48,15 @@ def _parsed(text: str, path: Path | str) -> dict[str, object]:
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{path}: is not valid TOML: {shown(str(error))}") from None
     except RecursionError:
-        raise ConfigurationError(f"{path}: is not valid TOML: hundreds of lists or tables in one another") from None
+        raise ConfigurationError(f"{path}: is not valid TOML: arrays or tables are nested too deeply") from None
     except ValueError:
-        # The only error that isn't a TOMLDecodeError: Python refuses to convert more than 4,300 digits to a number.
-        raise ConfigurationError(f"{path}: is not valid TOML: a number of thousands of digits") from None
+        # The only error that isn't a TOMLDecodeError: Python does not convert integers of more than 4,300 digits.
+        raise ConfigurationError(f"{path}: is not valid TOML: a number has too many digits") from None
 
 
 def _decode_path(kind: type, value: object) -> object:
     if kind is Path and isinstance(value, str) and value:
         return Path(value)
-    # Tables and arrays are not quoted: with dotted keys, they can be as deep as the file is long.
+    # Don't print tables and arrays: with dotted keys, their depth is limited only by the file's length.
     got = "`object`" if isinstance(value, dict) else "`array`" if isinstance(value, list) else repr(value)
     raise ValueError(f"Expected a path, got {got}")

@@ -1,1 +1,1 @@
-"""Clusters with all nodes on this machine: for the demonstration, the experiments and the benchmarks."""
+"""Single-machine clusters and simulations, for the demo, the experiments and the benchmarks."""

@@ -1,4 +1,4 @@
-"""Starts, watches and ends node processes on this machine."""
+"""Runs a cluster as local processes: port allocation, signal handling, and starting and stopping nodes."""
 
 import contextlib
 import os
@@ -19,20 +19,17 @@ from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status
 
-# Free ports on loopback for a whole cluster.
-
-
 FIRST_PORT, LAST_PORT, STEP = 17_000, 32_000, 100
 PORTS_PER_NODE = 10
 
 
 def free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
-    """Return a base port for a cluster such that all ports of all nodes are free.
+    """Return a base port for which the ports of all nodes are free.
 
-    It is random: until the nodes have started, the ports look free to another process that searches, too.
+    The choice is random to avoid collisions: until the nodes bind them, the ports look free to other processes too.
 
     Raises:
-        OperatorError: no such ports are free.
+        OperatorError: no free port range was found.
     """
     bases = list(range(FIRST_PORT, LAST_PORT, STEP * (1 + nodes * PORTS_PER_NODE // STEP)))
     random.SystemRandom().shuffle(bases)
@@ -53,12 +50,9 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
-# Ends the nodes that a command has started if the command is interrupted.
-
-
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """On Ctrl-C, SIGTERM or a closed terminal, clean up, say so in one line, and exit with Ctrl-C's exit status."""
+    """On SIGINT, SIGTERM or SIGHUP, unwind the block so that its nodes stop, print one line, and exit with 130."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
@@ -67,7 +61,7 @@ def interruptible() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        sys.stderr.write("p2pfl-node: interrupted; all nodes were ended\n")
+        sys.stderr.write("p2pfl-node: interrupted; all nodes were stopped\n")
         raise SystemExit(128 + signal.SIGINT) from None
     finally:
         for number, handler in before.items():
@@ -79,7 +73,7 @@ END_WITHIN_S = 10.0
 
 @dataclass(slots=True)
 class NodeProcess:
-    """One node of a cluster on this machine, running or not. It logs to ``node.log`` beside its configuration."""
+    """A local node process, which may or may not be running. It logs to ``node.log`` next to its configuration."""
 
     file: Path
     config: Config
@@ -87,7 +81,7 @@ class NodeProcess:
 
     @classmethod
     def of(cls, file: Path) -> Self:
-        """Return the node of a configuration file, not started."""
+        """Load a node's configuration without starting the node."""
         return cls(file, load(file))
 
     @property
@@ -102,27 +96,27 @@ class NodeProcess:
 
     @property
     def is_running(self) -> bool:
-        """Tell whether the process runs."""
+        """Whether the process is running."""
         return self.process is not None and self.process.poll() is None
 
     def start(self, *, in_terminal: bool = False) -> None:
-        """Start the process, in its own session, so that a Ctrl-C at the terminal does not reach it.
+        """Start the process in its own session, so that Ctrl-C in the terminal does not reach it.
 
         Args:
-            in_terminal: log to this process's standard error, not to the node's file.
+            in_terminal: log to this process's stderr instead of the node's log file.
         """
         command = program("run", "--no-trainer", "--config", self.file)
         with _held_signals():
             self.process = _started(command, None if in_terminal else self.log)
 
     def kill(self) -> None:
-        """Kill the process with SIGKILL, so that it can't tell other nodes."""
+        """Kill the process with SIGKILL, so that it can't notify its peers."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
 
     def status(self) -> Status | None:
-        """Return the node's status; None if it does not answer."""
+        """Return the node's status, or None if it does not respond."""
         if not self.is_running:
             return None
         with contextlib.suppress(OperatorError):
@@ -130,20 +124,20 @@ class NodeProcess:
         return None
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
-        """Return a study's models from this node's lineage; None: those of the study that trained last.
+        """Return this node's model lineage for a study, by default the most recently trained one.
 
-        Raises OperatorError if the node does not answer.
+        Raises OperatorError if the node does not respond.
         """
         return NodeApi(self.config.state).lineage(study)
 
     def last_lines(self, count: int) -> str:
-        """Return the end of the node's log."""
+        """Return the last ``count`` lines of the node's log."""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-count:])
 
 
 def program(*arguments: object) -> list[str]:
-    """Return the command line for another process of this program."""
-    # Prevents imports from the current folder.
+    """Return the command line that runs p2pfl-node with these arguments in a subprocess."""
+    # Both flags prevent imports from the current directory.
     isolation = "-I" if sys.flags.isolated else "-P"
     return [sys.executable, isolation, "-m", "appliance.cli.main", *map(str, arguments)]
 
@@ -156,7 +150,7 @@ def _started(command: Sequence[str], log: Path | None) -> subprocess.Popen[bytes
 
 
 def _end(trainer: subprocess.Popen[bytes]) -> None:
-    """End a trainer so that it first ends its tasks' processes: after SIGKILL, they would still run for a moment."""
+    """Stop a trainer with SIGTERM first, so that it stops its task processes. They would briefly outlive a SIGKILL."""
     trainer.terminate()
     try:
         trainer.wait(END_WITHIN_S)
@@ -167,7 +161,7 @@ def _end(trainer: subprocess.Popen[bytes]) -> None:
 
 @contextlib.contextmanager
 def _held_signals() -> Iterator[None]:
-    """Delay Ctrl-C and SIGTERM while a process is started: otherwise this one might end without knowing about it."""
+    """Defer SIGINT and SIGTERM while spawning a process, so that an interrupt can't leave it untracked."""
     came: list[int] = []
     before = {
         number: signal.signal(number, lambda number, _: came.append(number))
@@ -184,9 +178,9 @@ def _held_signals() -> Iterator[None]:
 
 @dataclass(slots=True)
 class LocalCluster:
-    """All nodes of a cluster on this machine. ``running`` starts them, and ends them all.
+    """A cluster of local node processes. Use the ``running`` context manager to start and stop it.
 
-    One trainer serves them all: it imports PyTorch once, and forks a process for each node.
+    All nodes share one trainer, which imports PyTorch once and forks a process per node.
     """
 
     nodes: list[NodeProcess] = field(default_factory=list)
@@ -195,7 +189,7 @@ class LocalCluster:
     @classmethod
     @contextlib.contextmanager
     def running(cls, files: Sequence[Path], *, in_terminal: bool = False) -> Iterator[Self]:
-        """Start a node for each configuration file. Kill those that still run when the context ends in any way."""
+        """Start a node for each configuration file. On exit from the context, kill any that are still running."""
         cluster = cls([NodeProcess.of(file) for file in files])
         try:
             for node in cluster.nodes:
@@ -215,16 +209,16 @@ class LocalCluster:
         return next(node for node in self.nodes if node.name == name)
 
     def wait(self) -> dict[NodeName, int | None]:
-        """Return the exit codes once every node has ended by itself."""
+        """Wait until every node has exited, and return the exit codes."""
         return {node.name: node.process.wait() for node in self.nodes if node.process is not None}
 
     def stop(self) -> dict[NodeName, int | None]:
-        """End every node with SIGTERM, and return the exit codes; None for a node that still runs after ten seconds."""
+        """Send SIGTERM to every node and return the exit codes, with None for a node still running after 10 s."""
         for node in self.nodes:
             if node.process is not None and node.is_running:
                 node.process.send_signal(signal.SIGTERM)
         if self.trainer is not None:
-            self.trainer.terminate()  # it saves a checkpoint
+            self.trainer.terminate()  # lets it save a checkpoint
         end = time.monotonic() + END_WITHIN_S
         codes: dict[NodeName, int | None] = {}
         for node in self.nodes:

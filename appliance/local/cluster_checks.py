@@ -1,4 +1,4 @@
-"""Watches a cluster on this machine: waits with a timeout, finds the leader, and notices broken guarantees."""
+"""Helpers for observing a local cluster: polling with a timeout, leader lookup, and safety checks."""
 
 import time
 from collections import defaultdict
@@ -22,43 +22,43 @@ WITHIN_S = 120.0
 
 
 def until(condition: Callable[[], T | None], what: str, within_s: float = WITHIN_S, every_s: float = POLL_S) -> T:
-    """Poll until the condition returns a result; return that. After the timeout, raise OperatorError with ``what``."""
+    """Poll ``condition`` until it returns a truthy value, and return that. Raises OperatorError on timeout."""
     end = time.monotonic() + within_s
     while time.monotonic() < end:
         found = condition()
         if found:
             return found
         time.sleep(every_s)
-    raise OperatorError(f"waited {within_s:.0f} s in vain for {what}")
+    raise OperatorError(f"timed out after {within_s:.0f} s waiting for {what}")
 
 
 def statuses(nodes: Iterable[NodeProcess]) -> list[Status]:
-    """Return the status of every node that answers."""
+    """Return the status of every node that responds."""
     return [status for status in (node.status() for node in nodes) if status is not None]
 
 
 def all_have(version: Version, seen: Iterable[Status | None]) -> bool:
-    """Tell whether every node answered and has this version. Nodes learn of a commit one after another."""
+    """Return whether every node responded with at least this model version. Commits reach nodes at different times."""
     return all(status is not None and status.model is not None and status.model.version >= version for status in seen)
 
 
 def fullest(lineages: Iterable[list[LineageEntry]]) -> list[LineageEntry]:
-    """Return the most complete lineage. Nodes learn of models and their metrics one after another."""
+    """Return the most complete lineage. Models and their metrics reach nodes at different times."""
     return max(lineages, key=lambda models: (len(models), sum(model.metrics is not None for model in models)))
 
 
 def trains_again(status: Status) -> bool:
-    """Tell whether a node trains for a round although it has an update for it. That must never happen."""
+    """Return whether a node is training for a round for which it already has an update. That must never happen."""
     return status.progress is not None and status.update is not None and status.update.round == status.round
 
 
 def elections(node: NodeProcess) -> list[Election]:
-    """Return the role changes that a node saw. Raises OperatorError if it does not answer."""
+    """Return the role changes that a node has observed. Raises OperatorError if it does not respond."""
     return msgspec.json.decode(NodeApi(node.config.state).get("/v1/elections"), type=list[Election])
 
 
 def leader_of_all(cluster: LocalCluster, version: Version | None = None) -> NodeProcess | None:
-    """Return the leader once every node follows it, reaches all peers, and has this version of the model."""
+    """Return the leader if every node follows it, sees no peer down, and has at least ``version``; else None."""
     seen = statuses(cluster.nodes)
     leaders = {status.leader for status in seen}
     leader = leaders.pop() if len(leaders) == 1 else None
@@ -69,13 +69,13 @@ def leader_of_all(cluster: LocalCluster, version: Version | None = None) -> Node
 
 
 class Safety:
-    """Searches the nodes' reports for broken guarantees: forked lineages, and two leaders in one term.
+    """Checks the nodes' reports for safety violations: forked lineages, and two leaders in one term.
 
-    A killed node forgets the elections that it saw, so call ``look`` before a kill.
+    A node's election history is lost when it is killed, so call ``check`` before each kill.
 
     Attributes:
-        problems: a sentence for each broken guarantee.
-        leaders: by term, the nodes that were reported as its leader.
+        violations: a description of each violation.
+        leaders: the nodes reported as leader, by term.
     """
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class Safety:
         self._longest: list[Digest] = []
 
     def look(self, nodes: Iterable[NodeProcess]) -> None:
-        """Check the reports of every node that answers."""
+        """Check the reports of every node that responds."""
         for node in nodes:
             with suppress(OperatorError):
                 self._look_at_elections(node.name, elections(node))
@@ -96,9 +96,9 @@ class Safety:
             if election.after == "leader" and election.node not in leaders:
                 leaders.add(election.node)
                 if len(leaders) > 1:
-                    self.problems.append(f"term {election.term} has the leaders {sorted(leaders)}, says {name}")
+                    self.problems.append(f"{name} reports multiple leaders in term {election.term}: {sorted(leaders)}")
 
     def _look_at_lineage(self, name: NodeName, lineage: list[Digest]) -> None:
         if lineage[: len(self._longest)] != self._longest[: len(lineage)]:
-            self.problems.append(f"the lineage of {name} forks from another's: {lineage} and {self._longest}")
+            self.problems.append(f"the lineage of {name} forks from another node's: {lineage} and {self._longest}")
         self._longest = max(self._longest, lineage, key=len)

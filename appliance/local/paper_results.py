@@ -1,4 +1,4 @@
-"""The paper's figures (Behera, Upadhyay, Shetty, Otter 2021/2023), to compare ours with."""
+"""Results reported in the paper (Behera, Upadhyay, Shetty, Otter 2021/2023), for comparison."""
 
 INITIAL_ACCURACY, INITIAL_LOSS = 0.9103, 2.4663
 PARTICIPANTS = (0.9474, 0.9489, 0.9423, 0.9441, 0.9458)
@@ -7,6 +7,6 @@ AGGREGATED_ACCURACY, AGGREGATED_LOSS = 0.9604, 0.72
 GAIN = AGGREGATED_ACCURACY - PARTICIPANTS_MEAN
 """The aggregated model's accuracy minus the participants' mean: 1.47 points. All from Table I."""
 NEW_LEADER_S = 20.0
-"""The time until there was a new leader, after the old one was shut down on purpose."""
+"""Time to a new leader after the old one was shut down deliberately."""
 PERIODS = 7
-"""Resignations in the paper's run of seven days, one a day."""
+"""Resignations in the paper's seven-day run, one per day."""

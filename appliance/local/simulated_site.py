@@ -1,4 +1,4 @@
-"""One site of a simulation, in a worker process, which keeps the data that it has read, and some networks."""
+"""One site of a simulation. It runs in a worker process, which caches loaded datasets and recent trainers."""
 
 import functools
 from dataclasses import dataclass
@@ -23,12 +23,12 @@ from appliance.trainer.trainer import Trainer
 
 @dataclass(frozen=True)
 class SimulatedSite:
-    """One simulated site.
+    """One simulated site. ``Simulation`` calls its methods by name.
 
     Attributes:
-        study: as JSON, because the caches need a hashable value.
-        cache: the site's own folder, for data that is prepared once.
-        code: a folder with modules that are not installed.
+        study: the study as JSON, because the caches need a hashable key.
+        cache: the site's own directory for preprocessed data.
+        code: a directory of task modules that are not installed.
     """
 
     study: bytes
@@ -36,36 +36,36 @@ class SimulatedSite:
     cache: Path
     code: Path | None = None
 
-    def first_model(self) -> tuple[Counts, bytes]:
-        """Return the counts of zero rows, and a fresh model."""
+    def initial_model(self) -> tuple[Counts, bytes]:
+        """Return empty evaluation statistics and an untrained initial model."""
         trainer = _trainer(self)
         return Counts.none(trainer.classes, trainer.metrics), trainer.initial_model()
 
-    def sums(self) -> ColumnSums:
-        """Return the sums of the site's columns."""
+    def column_sums(self) -> ColumnSums:
+        """Return the site's column statistics."""
         return _trainer(self).sums()
 
-    def judge(self, model: bytes) -> Counts:
-        """Return how good a model is on the site's held-out rows."""
+    def evaluate(self, model: bytes) -> Counts:
+        """Evaluate a model on the site's validation set."""
         return _trainer(self).judge(model)
 
     def train(self, base: bytes, round_: int) -> tuple[bytes, int, bytes]:
-        """Judge a model, and train it for one round; return weights, samples and counts.
+        """Evaluate a model and train it for one round. Return weights, sample count and evaluation statistics.
 
-        Not as ``Trained``: the process that gets that would import PyTorch.
+        Returns a plain tuple, because unpickling the trainer's result type would import PyTorch in the parent.
         """
         trained = _trainer(self).train(base, round=round_, stop=Event())
-        assert trained is not None  # noqa: S101 - nothing stops it
+        assert trained is not None  # noqa: S101 - the stop event is never set
         return trained.weights, trained.samples, trained.counts
 
-    def train_alone(self, base: bytes, rounds: int) -> bytes:
-        """Return the model after training without the other sites."""
+    def train_local_only(self, base: bytes, rounds: int) -> bytes:
+        """Return the model after local-only training."""
         for round_ in range(1, rounds + 1):
             base, _, _ = self.train(base, round_)
         return base
 
     def gain(self, common: bytes) -> tuple[Gain, int]:
-        """Return what a common model is worth to the site, and on how many rows the site trains."""
+        """Return the site's gain from a global model over local-only training, and its number of training samples."""
         trainer, found = _trainer(self), list[Gain]()
         own = LocalModel(trainer, _study(self), self.cache, save_s=0, clock=system_clock)
         own.saw(digest_of(common))
@@ -75,7 +75,7 @@ class SimulatedSite:
 
 @functools.lru_cache(maxsize=16)
 def _trainer(site: SimulatedSite) -> Trainer:
-    # least_cases=1: nothing leaves this machine, so even a few held-out rows may be counted.
+    # No minimum sample count: nothing leaves this machine, so even a tiny validation set may be reported.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
     return Trainer(study.training, task, least_cases=1, account=account)

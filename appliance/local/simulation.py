@@ -1,6 +1,6 @@
-"""Runs a study on many simulated sites, without nodes or a network, but with the real tasks, training and strategies.
+"""Simulates a study on many sites with the real tasks, training and strategies, but without nodes or a network.
 
-It can't show elections, lost sites, encryption, and the cost of a network.
+Elections, site failures, encryption and network costs are not simulated.
 """
 
 import functools
@@ -28,24 +28,24 @@ from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 from appliance.trainer import datasets
 
 _Site = tuple[bytes, Data, Path, Path | None]
-"""The arguments of a ``SimulatedSite``, which is made in the worker processes: this process needs no PyTorch."""
+"""Arguments of a ``SimulatedSite``. It is constructed in the workers, so this process does not import PyTorch."""
 
 
 class Simulation:
-    """A study on simulated sites. They train in as many processes as this machine has cores.
+    """A study on simulated sites, which train in one worker process per CPU core.
 
     Attributes:
-        first, best: the first model, and the best one of the last run.
-        went_back: sentences that say when and why runs went back to their best model.
+        initial_model, best_model: the initial model, and the best model of the last run.
+        rollbacks: a message for each rollback to the best model, with its round and reason.
     """
 
     def __init__(self, study: Study, sites: Sequence[Data], cache: Path, code: Path | None = None) -> None:
-        """Make the first model, with the statistics of all sites' columns. Raises OperatorError.
+        """Create the initial model, including the pooled column statistics of all sites. Raises OperatorError.
 
         Args:
             sites: each site's data.
-            cache: a folder for data that is prepared once.
-            code: a folder with modules that are not installed.
+            cache: a directory for preprocessed data.
+            code: a directory of task modules that are not installed.
         """
         self._study = msgspec.json.encode(study)
         self._measure, self._is_given = study.rounds.measure, study.initial is not None
@@ -54,17 +54,19 @@ class Simulation:
         self._cache, self._code = cache, code
         self._sites = [self._site(number, data) for number, data in enumerate(sites)]
         datasets.prepare_all((data, folder) for _, data, folder, _ in self._sites)
-        # max_nbytes=None: large arrays go through pipes, too, not through files.
+        # max_nbytes=None: send large arrays through pipes too, instead of memory-mapped files.
         self._processes = functools.partial(joblib.Parallel, n_jobs=len(os.sched_getaffinity(0)), max_nbytes=None)
-        ((self._no_counts, self.first),) = self._in_order("first_model", self._sites[:1])
+        ((self._no_counts, self.first),) = self._in_order("initial_model", self._sites[:1])
         if columns := columns_to_tell(self.first):
-            self.first = with_pooled(self.first, sum(self._everywhere("sums"), start=ColumnSums.none(columns)).pooled())
+            self.first = with_pooled(
+                self.first, sum(self._everywhere("column_sums"), start=ColumnSums.none(columns)).pooled()
+            )
         self.best = self.first
 
     def run(self, rounds: int, aggregation: Aggregation) -> Iterator[Metrics]:
-        """Train; yield the metrics of each round's base on all sites' held-out rows, and at last of the newest model.
+        """Train, and yield the metrics of each round's base model on all validation sets, then of the final model.
 
-        As in a cluster, if a model is much worse than the best one, training goes on from the best; see ``went_back``.
+        As in a cluster, training rolls back to the best model if a model is much worse. See ``rollbacks``.
 
         Raises OperatorError if a site can't train.
         """
@@ -95,21 +97,21 @@ class Simulation:
         yield judged.metrics
 
     def gains(self) -> list[tuple[Gain, int]]:
-        """Return what the best model is worth to each site, and on how many rows the site trains."""
+        """Return each site's gain from the best model, and its number of training samples."""
         return self._in_order("gain", self._sites, self.best)
 
     def alone(self, rounds: int) -> list[Metrics]:
-        """Have each site train alone from the first model. Return the results' metrics on all sites' held-out rows."""
-        return [self.judge(model) for model in self._in_order("train_alone", self._sites, self.first, rounds)]
+        """Train a local-only model at each site. Return each model's metrics on all sites' validation sets."""
+        return [self.judge(model) for model in self._in_order("train_local_only", self._sites, self.first, rounds)]
 
     def pooled(self, data: Data, rounds: int) -> Metrics:
-        """Return the same metrics for a model that is trained on all rows in one place."""
-        (model,) = self._in_order("train_alone", [self._site(len(self._sites), data)], self.first, rounds)
+        """Train a centralized model on the pooled ``data``. Return its metrics on all sites' validation sets."""
+        (model,) = self._in_order("train_local_only", [self._site(len(self._sites), data)], self.first, rounds)
         return self.judge(model)
 
     def judge(self, model: bytes) -> Metrics:
-        """Return how good a model is on all sites' held-out rows together."""
-        return _metrics(sum(self._everywhere("judge", model), start=self._no_counts))
+        """Evaluate a model on the union of all sites' validation sets."""
+        return _metrics(sum(self._everywhere("evaluate", model), start=self._no_counts))
 
     def _site(self, number: int, data: Data) -> _Site:
         return self._study, data, self._cache / f"site{number}", self._code
@@ -119,14 +121,14 @@ class Simulation:
         return found
 
     def _everywhere(self, what: str, *arguments: object) -> Iterator[Any]:
-        """Call a method at all sites, and yield the results in any order."""
+        """Call a method on every site, and yield the results in completion order."""
         processes = self._processes(return_as="generator_unordered")
         found: Iterator[Any] = processes(joblib.delayed(_at)(site, what, *arguments) for site in self._sites)
         return found
 
 
 def _at(site: _Site, what: str, *arguments: object) -> Any:
-    """Call a method of a ``SimulatedSite``."""
+    """Construct a ``SimulatedSite`` and call one of its methods. Runs in a worker process."""
     return getattr(importlib.import_module("appliance.local.simulated_site").SimulatedSite(*site), what)(*arguments)
 
 

@@ -1,4 +1,4 @@
-"""All events of all nodes, in order, for the paper's Table II."""
+"""Merged timeline of all nodes' role changes, for the paper's Table II."""
 
 from dataclasses import dataclass
 
@@ -10,13 +10,13 @@ LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of Table II.
+    """One row of Table II.
 
     Attributes:
         after_s: seconds since the start.
-        what: the event.
+        event: a description of the event.
         term: the highest term that any node has reported so far.
-        states: a letter for each node after the event: F, C, L, or - for a dead one.
+        states: each node's role after the event: F, C, L, or - if it is dead.
     """
 
     after_s: float
@@ -35,7 +35,7 @@ class _Change:
 
 
 class Timeline:
-    """Merges the nodes' reports about themselves with events from outside, such as kills, by this machine's clock."""
+    """Merges the nodes' own role changes with external events such as kills, ordered by this machine's clock."""
 
     def __init__(self, nodes: list[NodeName], started_at: float) -> None:
         """All nodes start as followers."""
@@ -44,14 +44,14 @@ class Timeline:
         self._changes: set[_Change] = set()
 
     def add_elections(self, node: NodeName, elections: list[Election]) -> None:
-        """Add a node's role changes, each once. Ignores its reports about other nodes."""
+        """Add a node's own role changes, ignoring duplicates and its reports about other nodes."""
         for election in elections:
             if election.node == node:
                 what = f"{node} {_verb(election)}"
                 self._changes.add(_Change(election.at, node, election.after, what, election.term))
 
     def add(self, at: float, node: NodeName, state: str, what: str) -> None:
-        """Add an event from outside, such as a kill."""
+        """Add an external event, such as a kill."""
         self._changes.add(_Change(at, node, state, what))
 
     def rows(self) -> list[Row]:
@@ -70,8 +70,8 @@ def _verb(election: Election) -> str:
         case _, "leader":
             return "is elected"
         case _, "candidate":
-            return "stands"
+            return "campaigns"
         case "leader", _:
-            return "leads no more"
+            return "steps down"
         case _:
             return "follows"

@@ -1,4 +1,4 @@
-"""The site API, through which the trainer gets work from its node."""
+"""The site API, through which a trainer gets work from its node and submits results."""
 
 from appliance.site.client import Site
 

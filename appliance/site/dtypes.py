@@ -1,4 +1,4 @@
-"""Converts tensors to float32 for their way between sites. Refuses values that would change by more than rounding."""
+"""Converts tensors to float32, the wire format. Rejects values that would change by more than rounding."""
 
 import sys
 from typing import Any
@@ -13,16 +13,16 @@ def float32_of(name: str, value: Any) -> NDArray[np.float32]:
     """Return a tensor as a contiguous float32 array in row-major order.
 
     Args:
-        name: the tensor's, for the error.
-        value: a tensor of PyTorch or an array, with any memory layout; or anything that NumPy turns into an array.
+        name: the tensor's name, for error messages.
+        value: a PyTorch tensor or NumPy array with any memory layout, or any array-like.
 
-    Raises OperatorError if float32 can't hold them.
+    Raises OperatorError if float32 can't represent the values.
     """
     array = _array_of(name, value)
     kind = array.dtype.kind
     if kind not in "fiub" or isinstance(array, np.ma.MaskedArray):
-        what = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"holds {array.dtype}"
-        raise OperatorError(f"the tensor {name} {what}, and only real numbers travel between the sites, as float32")
+        what = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"has dtype {array.dtype}"
+        raise OperatorError(f"the tensor {name} {what}, but sites exchange only real numbers, as float32")
     with np.errstate(all="ignore"):
         found = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
         changed = np.isinf(found) & ~np.isinf(array) if kind == "f" else found.astype(array.dtype) != array
@@ -31,7 +31,8 @@ def float32_of(name: str, value: Any) -> NDArray[np.float32]:
     if changed.any():
         first = array[changed].flat[0]
         raise OperatorError(
-            f"the tensor {name} ({array.dtype}) holds {first}, which float32 can't: it has 24 bits, and ends at 3.4e38"
+            f"the tensor {name} ({array.dtype}) contains {first}, which float32 can't represent "
+            "(24 bits of precision, maximum 3.4e38)"
         )
     return found
 
@@ -41,7 +42,7 @@ def _array_of(name: str, value: Any) -> NDArray[Any]:
     if torch is None or not isinstance(value, torch.Tensor):
         return value if isinstance(value, np.ma.MaskedArray) else np.asarray(value)
     if value.layout is not torch.strided or value.is_quantized or value.is_meta:
-        raise OperatorError(f"the tensor {name} is sparse, quantized or without numbers: hand in a dense one")
+        raise OperatorError(f"the tensor {name} is sparse, quantized or a meta tensor: submit a dense one")
     value = value.detach().resolve_conj().resolve_neg().cpu()
     if value.is_floating_point() and value.dtype != torch.float64:
         value = value.to(torch.float32)  # exact; NumPy has no bfloat16

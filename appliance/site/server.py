@@ -1,4 +1,4 @@
-"""The site API: HTTP on a Unix socket, for the trainer (docs/site-api.md)."""
+"""Site API server: HTTP on a Unix socket, used by the trainer (docs/site-api.md)."""
 
 import asyncio
 import contextlib
@@ -30,10 +30,10 @@ from appliance.storage.models import ModelStore, UpdateStore
 from appliance.storage.temp_files import IncomingFile
 
 WAIT_S = 10.0
-"""The node holds a request for work this long. Then the trainer asks again."""
+"""Long-poll timeout of a request for work, after which the trainer polls again."""
 REASON_CHARACTERS = 1000
 BODY_LIMIT = 2**20
-"""The limit for requests without a model. The counts of many classes are the longest of them."""
+"""Size limit for requests without a model. The largest are evaluation statistics with many classes."""
 _PIECE = 256 * 1024
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class _Progress(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Answer(Struct, frozen=True):
-    """The answer to a trainer's progress report."""
+    """Response to a trainer's progress report."""
 
     ending: Ending
 
@@ -70,14 +70,14 @@ class _Failure(Struct, frozen=True, forbid_unknown_fields=True):
 async def site_api(
     models: ModelStore, updates: UpdateStore, judgements: EvaluationStore, *, state: Path, most_bytes: int, clock: Clock
 ) -> AsyncIterator[WorkQueue]:
-    """Serve the API as long as the context lasts; yield the desk for the node's work.
+    """Serve the API for the duration of the context, and yield its work queue.
 
     Args:
-        state: the node's folder. The caller has locked it.
-        most_bytes: the largest model that is accepted.
+        state: the node's state directory, which the caller has locked.
+        max_bytes: the maximum size of an uploaded model.
 
     Raises:
-        StateError: the socket can't be made.
+        StateError: the socket can't be created.
     """
     path, desk = state / SOCKET, WorkQueue(clock, judgements)
     open_folder(path.parent)
@@ -87,7 +87,7 @@ async def site_api(
             try:
                 yield desk
             finally:
-                desk.close()  # first: aiohttp can fail if it cancels an answer while the client disconnects
+                desk.close()  # before shutdown: aiohttp can fail if it cancels a response as the client disconnects
 
 
 class _Handlers:
@@ -145,7 +145,7 @@ class _Handlers:
         with contextlib.ExitStack() as stack:
             arriving = stack.enter_context(self._updates.weights.arriving())
             await self._receive(request, arriving)
-            file = stack.pop_all()  # from here on the thread closes the file, even if the client has gone
+            file = stack.pop_all()  # the worker thread owns the file from here, even if the client disconnects
         digest = await asyncio.to_thread(self._keep, file, arriving, assignment.order, result)
         if assignment.is_over:
             raise _over()
@@ -161,21 +161,21 @@ class _Handlers:
             size += len(part)
             if size > self._most:
                 raise web.HTTPRequestEntityTooLarge(
-                    self._most, size, text=f"a model may have {self._most} bytes: raise envelopes.max_message_mib\n"
+                    self._most, size, text=f"the model exceeds {self._most} bytes: raise envelopes.max_message_mib\n"
                 )
             arriving.write(part)
 
     def _keep(self, file: contextlib.ExitStack, arriving: IncomingFile, order: WorkOrder, result: _Result) -> Digest:
-        """Check the weights, and make them durable. Raises RemoteError."""
+        """Validate the weights and store them durably. Raises RemoteError."""
         with file:
             if order.kind != "first" and not result.samples:
-                raise RemoteError("samples is missing: on how many training samples was this trained?")
+                raise RemoteError("samples is missing: give the number of training samples")
             content = arriving.content()
             parse_update(content, self._layout(order, content))
             return arriving.keep()
 
     def _layout(self, order: WorkOrder, content: memoryview) -> ModelLayout:
-        """Return the layout that the weights must have: empty if nothing was trained."""
+        """Return the expected layout of the weights, which is empty for work that does not train."""
         if order.kind in ("describe", "judge"):
             return ()
         return layout_of(content) if order.base is None else network_in(self._models.view(order.base))
@@ -186,7 +186,7 @@ class _Handlers:
 
     async def _spare_time(self, _: web.Request) -> web.Response:
         spare, present = self._desk.spare, self._desk.present
-        # Even if no study trains, the node may wait for a study's first model.
+        # Even if no study is training, the node may be waiting for a study's initial model.
         return web.json_response(
             body=msgspec.json.encode(msgspec.structs.replace(spare, is_idle=spare.is_idle and present is None))
         )
@@ -215,7 +215,7 @@ def _untold(order: WorkOrder) -> Counts | ColumnSums:
 
 
 def _over() -> web.HTTPConflict:
-    return web.HTTPConflict(text="this work is over, or it was never this site's; ask for work again\n")
+    return web.HTTPConflict(text="this work has ended or is unknown to this node; request new work\n")
 
 
 def _number(request: web.Request) -> int:
@@ -227,7 +227,7 @@ def _queried(request: web.Request, kind: type[T]) -> T:
 
 
 def _converted(value: object, kind: type[T]) -> T:
-    """Convert texts to a typed value. Raises RemoteError."""
+    """Convert strings from a URL to a typed value. Raises RemoteError."""
     try:
         return msgspec.convert(value, kind, strict=False)
     except msgspec.ValidationError as error:
@@ -243,7 +243,7 @@ def _decoded(body: bytes, kind: type[T]) -> T:
 
 @web.middleware
 async def _in_words(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Answer errors with one sentence."""
+    """Map errors to HTTP status codes with a one-line text body."""
     try:
         return await handler(request)
     except RemoteError as error:

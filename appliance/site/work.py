@@ -1,4 +1,4 @@
-"""The work that a node gives its trainer, and the results."""
+"""Work orders from a node to its trainer, and their results."""
 
 from concurrent.futures import Future
 from typing import Literal
@@ -16,20 +16,20 @@ WorkKind = Literal["first"] | RoundKind
 
 
 class WorkOrder(Struct, frozen=True):
-    """Tells the trainer what to do.
+    """A unit of work for the trainer.
 
     Attributes:
-        kind: ``first``: make the untrained model with which the study begins. ``train``: judge the base, then train
-            from it. ``judge``: only judge the base. ``describe``: return the sums of this site's columns.
+        kind: ``first``: create the study's untrained initial model. ``train``: evaluate the base model, then train
+            from it. ``judge``: only evaluate the base model. ``describe``: return this site's column statistics.
         round: the open round, or the next one.
-        base: the model to start from; None for a fresh network, only with ``first``.
-        study: the whole study.
-        task: the fingerprint of the study's task; a site with another fingerprint must not train. Empty: not known yet.
-        classes: how many classes the task has; 0 if it isn't a classification.
-        columns: for how many columns ``describe`` returns sums.
-        metrics: the names of the task's own metrics.
-        number: unique among all work of this node; set when the trainer can take the work. The round isn't unique: it
-            may be opened again for another study, and a study's first model is made while a round is open.
+        base: the model to start from. None only with ``first``, for a new network.
+        study: the complete study definition.
+        task: the fingerprint of the study's task, or empty if unknown. A site with a different one must not train.
+        classes: the number of classes, or 0 if the task is not classification.
+        columns: the number of columns for which ``describe`` returns statistics.
+        metrics: the names of the task's custom metrics.
+        number: an ID that is unique on this node, assigned when the work is queued. The round is not unique: it may
+            be reopened for another study, and a study's initial model is created while a round is open.
     """
 
     kind: WorkKind
@@ -44,15 +44,15 @@ class WorkOrder(Struct, frozen=True):
 
 
 class WorkResult(Struct, frozen=True):
-    """A finished training, durable on the node's disk.
+    """The result of completed work. The weights are stored durably on the node.
 
     Attributes:
-        digest: of the trained weights, which lie in ``UpdateStore.weights``.
-        samples: how many training samples they were trained on.
-        counts: how good the base is on this site's held-out rows (``appliance.aggregation.counts``).
-        kept: the counts on the held-out rows that ``counts`` leaves out. They stay at this site. Empty: no such rows.
-        task, classes, metrics: the task's, as in ``WorkOrder``; only with a study's first model.
-        epsilon: the epsilon that the study has spent here so far; 0 if it has no privacy budget.
+        digest: the digest of the trained weights, which are in ``UpdateStore.weights``.
+        samples: the number of training samples.
+        counts: evaluation statistics of the base model on this site's validation set (``aggregation.counts``).
+        kept: statistics on the held-out samples that ``counts`` omits, or empty if none. They never leave this site.
+        task, classes, metrics: as in ``WorkOrder``. Only set for an initial model.
+        epsilon: the privacy budget that the study has spent at this site, or 0 without differential privacy.
     """
 
     digest: Digest
@@ -66,19 +66,19 @@ class WorkResult(Struct, frozen=True):
 
 
 class Quality(Struct, frozen=True, forbid_unknown_fields=True):
-    """How good a model is."""
+    """Accuracy and loss of a model on this site's validation set."""
 
     accuracy: Accuracy
     loss: Loss
 
 
 class IdlePolicy(Struct, frozen=True):
-    """What a trainer may do for its own site alone while the node needs nothing.
+    """Limits on a trainer's local work (personalization) while the node has no work for it.
 
     Attributes:
-        may_train: whether this site's training hours allow training now.
+        may_train: whether the current time is within this site's training hours.
         is_idle: whether the cluster has no study left to train.
-        studies: the digests of all studies, by name; None: this node doesn't know them at present.
+        studies: the digests of all studies by name, or None if this node does not currently know them.
     """
 
     may_train: bool = False
@@ -87,13 +87,13 @@ class IdlePolicy(Struct, frozen=True):
 
 
 class Assignment:
-    """One piece of work, and its result. A thread waits for the result; the event loop sets it.
+    """A work order and its future result. A worker thread waits for the result, and the event loop sets it.
 
     Attributes:
-        share: how much of the work is done, 0 to 1.
-        problem: what the trainer's operator should mend, though the work goes on; empty if all is well.
-        ending: how the work ended early; empty if it didn't.
-        quality: of the new weights on this site's held-out rows; None until the trainer has reported it.
+        fraction_done: the progress, 0 to 1.
+        problem: a warning for the operator that does not stop the work, or empty.
+        ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
+        validation_metrics: metrics of the new weights, or None until the trainer has reported them.
     """
 
     def __init__(self, order: WorkOrder) -> None:
@@ -106,15 +106,15 @@ class Assignment:
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody waits for the result any more."""
+        """Whether the work has completed, failed or been cancelled."""
         return self._result.done()
 
     def wait(self) -> WorkResult | None:
-        """Return what was handed in; None if the work was ended early. Raises OperatorError if it failed."""
+        """Block and return the result, or None if the work was cancelled. Raises OperatorError if it failed."""
         return self._result.result()
 
     def end(self, how: Ending) -> None:
-        """Stop waiting for the result. The trainer learns that when it next reports its progress."""
+        """Cancel the work. The trainer finds out with its next progress report."""
         if not self.is_over:
             self.ending = how
             self._result.set_result(None)
@@ -125,5 +125,5 @@ class Assignment:
         self._result.set_result(finished)
 
     def fail(self, reason: str, why: FailureKind = "task") -> None:
-        """Have ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
+        """Make ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
         self._result.set_exception(PrivacyError(reason) if why == "privacy" else OperatorError(reason))

@@ -1,4 +1,4 @@
-"""Hands work from the node to its trainer, and the results back."""
+"""Single-slot queue that passes work from the node to its trainer, and results back."""
 
 import asyncio
 import contextlib
@@ -13,19 +13,19 @@ from appliance.site.work import Assignment, IdlePolicy, Quality, WorkOrder, Work
 from appliance.storage.evaluations import EvaluationStore
 
 COMES_WITHIN_S = 20.0
-"""A trainer that restarts is back within this time, so the node does not report it as missing."""
+"""Time without contact after which an idle trainer is reported as missing. A restart takes less."""
 SILENT_FOR_S = 300.0
-"""A working trainer reports after each mini-batch, and no mini-batch takes this long."""
+"""The same for a busy trainer, which reports after each mini-batch. No mini-batch takes this long."""
 
-_ABSENT = "no trainer asks for work: see systemctl status p2pfl-trainer, or start one by p2pfl-node trainer"
+_ABSENT = "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
 
 
 class WorkQueue:
-    """Holds one assignment at a time. ``do`` blocks the calling thread; all other methods run in the event loop.
+    """Holds one assignment at a time. ``execute`` blocks the calling thread; all other methods run in the event loop.
 
     Attributes:
-        judgements: how good models are on this site's held-out rows.
-        spare: what the trainer may do while there is no assignment.
+        evaluations: evaluation results on this site's validation set.
+        idle_policy: limits on the trainer's local work while there is no assignment.
     """
 
     def __init__(self, clock: Clock, judgements: EvaluationStore) -> None:
@@ -44,20 +44,20 @@ class WorkQueue:
         self._problem = ""
         self.spare = IdlePolicy()
 
-    # --- the node's side ---------------------------------------------------------------------------------------------
+    # --- called by the node ------------------------------------------------------------------------------------------
 
     def do(self, assignment: Assignment) -> WorkResult | None:
-        """Have a trainer do an assignment. Returns and raises as ``Assignment.wait``."""
+        """Queue an assignment and block until it ends. Returns and raises like ``Assignment.wait``."""
         self._loop.call_soon_threadsafe(self._lay, assignment)
         return assignment.wait()
 
     def close(self) -> None:
-        """End all requests that wait for work, because the node ends."""
+        """Release all pending long polls, for shutdown."""
         self._is_closed = True
         self._laid.set()
 
     def standing(self) -> TrainerStatus:
-        """Return whether the trainer works, or what is wrong with it."""
+        """Return whether the trainer is healthy, or its fault."""
         if self._problem:
             return TrainerStatus("task", self._problem)
         works = self._is_taken and self.present is not None
@@ -67,27 +67,27 @@ class WorkQueue:
         return TrainerStatus("trainer", _ABSENT)
 
     def _lay(self, assignment: Assignment) -> None:
-        # From the clock, so that numbers stay unique after a restart: the trainer may still do work from before it.
+        # Derived from the clock to stay unique across restarts: the trainer may still be running earlier work.
         self._number = max(self._number + 1, int(self._clock() * 1e6))
         assignment.order = msgspec.structs.replace(assignment.order, number=self._number)
         self._former, self._present, self._is_taken = self._present, assignment, False
         self._laid.set()
 
-    # --- the trainer's side ------------------------------------------------------------------------------------------
+    # --- called for the trainer --------------------------------------------------------------------------------------
 
     @property
     def present(self) -> Assignment | None:
-        """The assignment that somebody waits for; None if nobody waits."""
+        """The unfinished assignment, if there is one."""
         return None if self._present is None or self._present.is_over else self._present
 
     def find(self, number: int) -> Assignment | None:
-        """Return the present assignment if it has this number. Called whenever the trainer reports on an assignment."""
+        """Return the current assignment if it has this number. Also records that the trainer is alive."""
         self._heard()
         present = self.present
         return present if present is not None and present.order.number == number else None
 
     def progress(self, number: int, share: float, problem: str) -> Ending:
-        """Take the trainer's progress; return whether and how the work must end early."""
+        """Record the trainer's progress, and return whether the work must pause or stop."""
         assignment = self.find(number)
         if assignment is not None:
             assignment.share, assignment.problem = share, problem
@@ -95,12 +95,12 @@ class WorkQueue:
         for last in (self._present, self._former):
             if last is not None and last.order.number == number:
                 return last.ending or "stop"
-        return "pause"  # this node has restarted, and may soon ask for the same training
+        return "pause"  # this node has restarted, and may soon request the same training again
 
     async def next(self, study: StudyName | None, within_s: float) -> WorkOrder | None:
-        """Wait up to ``within_s`` for an order, of this study or of any, and return it.
+        """Wait up to ``timeout_s`` for a work order for ``study``, or for any study if that is None.
 
-        A trainer that asks again has restarted, so it gets the same order again.
+        A trainer that polls again during an assignment has restarted, so it gets the same order again.
         """
         self._problem = ""
         self._waiting += 1
@@ -122,18 +122,18 @@ class WorkQueue:
         return order if order is not None and study in {None, order.study.name} else None
 
     def judged(self, number: int, quality: Quality) -> None:
-        """Take the trainer's judgement of the weights that it has handed in."""
+        """Record the validation metrics of the most recently submitted weights."""
         self._heard()
         if self._done is not None and self._done.order.number == number:
             self._done.quality = quality
 
     def hand_in(self, assignment: Assignment, finished: WorkResult) -> None:
-        """Take the result of the present assignment."""
+        """Complete the current assignment with the trainer's result."""
         self._done = assignment
         assignment.hand_in(finished)
 
     def failed(self, number: int | None, reason: str, why: FailureKind = "task") -> None:
-        """Take a failure: the trainer can't do this assignment, or can't work at all (``number`` is None)."""
+        """Record a failure of one assignment or, if ``number`` is None, of the trainer as a whole."""
         assignment = None if number is None else self.find(number)
         if assignment is not None:
             assignment.fail(reason, why)

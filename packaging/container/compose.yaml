@@ -1,13 +1,13 @@
-# One site of a cluster (docs/containers.md). config/ beside this file is its /etc/p2pfl-node, data/ what it trains on.
+# One site of a cluster (docs/containers.md). ./config is its /etc/p2pfl-node, and ./data holds its training data.
 x-hardened: &hardened
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
-  # With SELinux, a container reaches another one's socket only at the same level.
+  # With SELinux, containers can share a socket only if they have the same MCS level.
   security_opt: [no-new-privileges, "label=level:s0:c700,c701"]
 
 services:
-  # Keys and network. It sees no data, and can't write what the operator has approved.
+  # Has the keys and the network. It can't read the data or modify the operator's approvals.
   node:
     <<: *hardened
     image: localhost/p2pfl-node
@@ -21,13 +21,13 @@ services:
       - state:/var/lib/p2pfl-node
       - socket:/var/lib/p2pfl-node/site
 
-  # Data and PyTorch. It has neither keys nor a network.
+  # Has the data and PyTorch, but no keys and no network.
   trainer:
     <<: *hardened
     image: localhost/p2pfl-trainer
     network_mode: none
     init: true
-    # The workers of a DataLoader pass batches through /dev/shm, which has 64 MB by default. Only what is used takes memory.
+    # DataLoader workers pass batches through /dev/shm, which defaults to 64 MB. Only the used part consumes memory.
     shm_size: 2gb
     restart: always
     stop_grace_period: 30s
@@ -37,7 +37,7 @@ services:
       - ./data:/var/lib/p2pfl-trainer:z
       - socket:/var/lib/p2pfl-node/site:ro
 
-  # What the operator types: `podman-compose run --rm -T operator status`. It starts with no other service.
+  # For operator commands: `podman-compose run --rm -T operator status`. It does not start with the other services.
   operator:
     <<: *hardened
     image: localhost/p2pfl-node

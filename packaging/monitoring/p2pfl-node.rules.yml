@@ -1,5 +1,5 @@
-# Alerts for a cluster of p2pfl-node. Name this file in prometheus.yml under rule_files, and have each node scraped:
-# operator.metrics in node.toml opens its port. The nodes of one cluster are one job of Prometheus.
+# Prometheus alerts for p2pfl-node. List this file under rule_files in prometheus.yml, and scrape every node:
+# operator.metrics in node.toml enables the endpoint. Use one Prometheus job per cluster.
 groups:
   - name: p2pfl-node
     rules:
@@ -10,8 +10,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so it trains nothing"
-          description: "p2pfl-node status on any node says how many nodes it hears, which ones it does not, and what to do."
+          summary: "{{ $labels.job }} has no leader, so training has stopped"
+          description: "Run p2pfl-node status on any node to see which nodes are unreachable and what to do."
 
       - alert: P2pflOneMoreFailureStopsCluster
         expr: >-
@@ -21,8 +21,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} stops when one more node fails"
-          description: "Start the nodes that are down now, and restart no other node before they are up."
+          summary: "{{ $labels.job }} loses its quorum if one more node fails"
+          description: "Start the nodes that are down, and do not restart any other node until they are up."
 
       - alert: P2pflNodeDown
         expr: max by (job, peer) (p2pfl_peer_up) == 0
@@ -30,7 +30,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} is down"
-          description: "No node hears it. Start it; if it runs, repair its network. On that machine, p2pfl-node status says whom it hears."
+          description: "No node can reach it. Start it, or fix its network if it is running. p2pfl-node status on that machine shows which peers it reaches."
 
       - alert: P2pflSiteMissing
         expr: >-
@@ -39,18 +39,18 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.site }} is up, and contributes nothing to the rounds"
-          description: "p2pfl-node status on any node gives the reason, and on {{ $labels.site }} the details."
+          summary: "{{ $labels.site }} is up, but is not contributing to rounds"
+          description: "p2pfl-node status shows the reason on any node, and the details on {{ $labels.site }}."
 
-      # Each node counts only the time in which enough sites could train: no nights, if they train by day. It leaves out the
-      # pause between rounds, and a round's deadline.
+      # The metric counts only time in which enough sites were able to train, so it excludes time outside training hours.
+      # It also excludes the interval between rounds and the round deadline.
       - alert: P2pflNoNewModel
         expr: max by (job) (p2pfl_overdue_seconds) > 6 * 3600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} could have made a new model for {{ $value | humanizeDuration }}, and has not"
-          description: "p2pfl-node status on the leader says what training waits for."
+          summary: "{{ $labels.job }} is {{ $value | humanizeDuration }} overdue for a new model"
+          description: "p2pfl-node status on the leader shows what training is waiting for."
 
       - alert: P2pflFault
         expr: p2pfl_fault{part!="certificate"} == 1
@@ -58,24 +58,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reports a fault: {{ $labels.part }}"
-          description: "p2pfl-node status on that machine says what is wrong, on which node, and what to do."
+          description: "p2pfl-node status on that machine shows the fault, the affected node and the remedy."
 
-      # With two nodes, or without a majority that agrees, nobody knows whose clock is wrong: then all are named.
+      # With two nodes, or without a majority that agrees, the wrong clock can't be identified, so all nodes are reported.
       - alert: P2pflClockWrong
         expr: max by (job, node) (p2pfl_clock_wrong_seconds) > 120
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.node }} differs from the others by {{ $value | humanizeDuration }}"
-          description: "Compare the clocks (timedatectl), and have each machine keep its own right. Certificates and training hours go by them."
+          description: "Compare the clocks (timedatectl) and enable time synchronisation on each machine. Certificates and training hours depend on them."
 
       - alert: P2pflCertificateExpires
         expr: p2pfl_certificate_expires_timestamp_seconds - time() < 30 * 86400
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of the {{ $labels.certificate }} ends within 30 days, or has ended: {{ $labels.instance }}"
-          description: "Renew it (docs/operate.md, Renew a certificate). All other nodes refuse a node whose certificate has ended."
+          summary: "The {{ $labels.certificate }} certificate expires within 30 days, or has expired: {{ $labels.instance }}"
+          description: "Renew it (docs/operate.md, Renew a certificate). Peers reject a node whose certificate has expired."
 
       - alert: P2pflDiskNearlyFull
         expr: p2pfl_state_free_bytes / p2pfl_state_size_bytes < 0.1
@@ -83,4 +83,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left"
-          description: "Free some space, or keep fewer models (the table models in node.toml). A node with a full disk stops training."
+          description: "Free some space, or retain fewer models (the models section of node.toml). A node with a full disk stops training."

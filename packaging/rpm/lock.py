@@ -1,6 +1,6 @@
-"""Writes core-3.11.lock and trainer-3.11.lock: what p2pfl-node-core and p2pfl-trainer bundle, by version and SHA-256.
+"""Writes core-3.11.lock and trainer-3.11.lock, which pin the packages that the RPMs bundle by version and SHA-256.
 
-The versions are those of constraints.txt. build-3.11.lock has what builds the two packages that come as source.
+Versions come from constraints.txt. build-3.11.lock pins the tools that build the two packages without wheels.
 
 Usage: python packaging/rpm/lock.py [--python 3.12]   (``make lock`` calls it)
 """
@@ -20,27 +20,27 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 PLATFORMS = [f"manylinux_2_{minor}_x86_64" for minor in (28, 27, 26, 24, 17, 12, 5)]
 PLATFORMS += [f"manylinux{old}_x86_64" for old in ("2014", "2010", "1")]
-"""All that runs on RHEL 8's glibc 2.28; pip would choose for the glibc of the machine that it runs on."""
-ONLY_TRAINER = {"dp-accounting", "pyarrow", "scipy", "torch"}
-"""Dependencies that the daemon and most commands do without."""
+"""Platform tags compatible with RHEL 8's glibc 2.28. By default, pip would use the build host's glibc."""
+TRAINER_ONLY = {"dp-accounting", "pyarrow", "scipy", "torch"}
+"""Dependencies that the daemon and most commands don't need."""
 NOT_BUNDLED = {"torchvision"}
-"""Nothing in the packages needs it, and the image decoders that it brings need security fixes all the time."""
+"""Not needed by the packages, and its bundled image decoders need frequent security fixes."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
-"""PyTorch's own index. The usual one has only the build for CUDA, which needs 3 GB of other packages."""
+"""PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
 
 
 def main() -> None:
-    """Ask pip what it would install, and write that down."""
+    """Resolve the dependencies with pip and write the lock files."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--python", default="3.11", choices=("3.11", "3.12"), help="for which Python (default: 3.11)")
+    parser.add_argument("--python", default="3.11", choices=("3.11", "3.12"), help="target version (default: 3.11)")
     python = parser.parse_args().python
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     dependencies = {re.split(r"[^\w-]", each)[0]: each for each in listed}
-    core = _locked(python, (dependencies[name] for name in dependencies.keys() - ONLY_TRAINER - NOT_BUNDLED))
+    core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY - NOT_BUNDLED))
     _write("core", python, core)
-    build = _locked(python, ["setuptools"])
+    build = _lock_lines(python, ["setuptools"])
     _write("build", python, build)
-    everything = _locked(python, (dependencies[name] for name in dependencies.keys() - NOT_BUNDLED))
+    everything = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - NOT_BUNDLED))
     _write("trainer", python, everything - core - build)
 
 
@@ -51,33 +51,33 @@ def _write(part: str, python: str, lines: set[str]) -> None:
     print(f"{lock.relative_to(ROOT)}: {len(lines)} packages")
 
 
-def _locked(python: str, requirements: Iterable[str]) -> set[str]:
-    """Return the lines of a lock file for these requirements and all that they need."""
+def _lock_lines(python: str, requirements: Iterable[str]) -> set[str]:
+    """Return the lock file lines for these requirements and their transitive dependencies."""
     needed = _resolve("--constraint", ROOT / "constraints.txt", *requirements)
     names = [f"{item['name']}=={item['version']}" for item in needed]
     platforms = [option for platform in PLATFORMS for option in ("--platform", platform)]
     pytorch = [name for name in names if name.startswith("torch==")]
-    # A published wheel never changes, so PyTorch's index is needed only for another version.
+    # Published wheels are immutable, so PyTorch's index is needed only when its version changes.
     lock = HERE / f"trainer-{python}.lock"
     kept = {line for line in lock.read_text().splitlines() if line.partition(" ")[0] in pytorch}
-    found = []
-    # Apart: PyTorch's index has other packages, too, and what is bundled of them is to come from the usual one.
+    resolved = []
+    # Resolve PyTorch separately: its index also hosts other packages, which must come from PyPI.
     for wanted in filter(None, ([] if kept else pytorch, [name for name in names if name not in pytorch])):
         with tempfile.TemporaryDirectory() as unused:
-            found += _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *wanted)
-    return kept | {f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}" for item in found}
+            resolved += _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *wanted)
+    return kept | {f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}" for item in resolved}
 
 
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
-    """Return name, version and SHA-256 of what pip would install; of PyTorch, its build for the CPU."""
+    """Return the name, version and SHA-256 of each package that pip would install, using the CPU build of PyTorch."""
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-"]
     if any(str(each).startswith("torch") for each in arguments):
-        # With the usual five retries, an index that can't be reached would take some seconds for each package.
+        # With the default five retries, an unreachable index would cost several seconds per package.
         command += ["--extra-index-url", CPU_INDEX, "--retries", "1"]
     report = subprocess.run([*command, *map(str, arguments)], check=True, stdout=subprocess.PIPE)
     items: list[dict[str, Any]] = json.loads(report.stdout)["install"]
     if any(item["metadata"]["name"] == "torch" and not item["metadata"]["version"].endswith("+cpu") for item in items):
-        sys.exit(f"lock.py: pip found no PyTorch for the CPU; is {CPU_INDEX} within reach?")
+        sys.exit(f"lock.py: pip found no CPU build of PyTorch; is {CPU_INDEX} reachable?")
     return [
         {
             "name": item["metadata"]["name"],

@@ -1,4 +1,4 @@
-"""Writes the manual page and the completion for bash, both from the commands' own definitions.
+"""Generates the man page and the bash completion from the click command definitions.
 
 Usage: manual.py MANUAL COMPLETION   (the RPM's build calls it)
 """
@@ -17,10 +17,10 @@ from appliance.cli.main import main as root
 PROGRAM = "p2pfl-node"
 FILES = {
     "/etc/p2pfl-node/node.toml": "The configuration.",
-    "/etc/p2pfl-node/pki": "The certificate, its key, and the authority's certificate.",
-    "/etc/sysconfig/p2pfl-trainer": "Names another Python for the trainer.",
-    "/var/lib/p2pfl-node": "The state, with all models.",
-    "/var/lib/p2pfl-trainer": "What the trainer keeps, and a place for data.",
+    "/etc/p2pfl-node/pki": "The node's certificate and private key, and the CA certificate.",
+    "/etc/sysconfig/p2pfl-trainer": "Selects a different Python for the trainer.",
+    "/var/lib/p2pfl-node": "The node's state, including all models.",
+    "/var/lib/p2pfl-trainer": "The trainer's state, and the default location for data.",
 }
 COMPLETION = """\
 # Completes the commands and options of p2pfl-node.
@@ -39,8 +39,8 @@ _p2pfl_node() {
 complete -o default -F _p2pfl_node p2pfl-node
 """
 
-Described = dict[str, Any]
-"""What click says of a command or a parameter (``to_info_dict``)."""
+ClickInfo = dict[str, Any]
+"""The result of click's ``to_info_dict`` for a command or a parameter."""
 
 
 def main() -> None:
@@ -48,11 +48,11 @@ def main() -> None:
     manual, completion = map(Path, sys.argv[1:])
     commands = list(_commands(PROGRAM, root))
     manual.write_text("\n".join(_page(commands)) + "\n")
-    offered = "\n".join(f'        ["{name}"]="{words}"' for name, words in _offered(commands))
+    offered = "\n".join(f'        ["{name}"]="{words}"' for name, words in _completions(commands))
     completion.write_text(COMPLETION.replace("@OFFERED@", offered))
 
 
-def _commands(name: str, command: click.Command) -> Iterator[tuple[str, Described]]:
+def _commands(name: str, command: click.Command) -> Iterator[tuple[str, ClickInfo]]:
     context = click.Context(command, info_name=name)
     _, *arguments = command.collect_usage_pieces(context)
     yield name, command.to_info_dict(context) | {"usage": " ".join([name.removeprefix(PROGRAM).strip(), *arguments])}
@@ -62,12 +62,12 @@ def _commands(name: str, command: click.Command) -> Iterator[tuple[str, Describe
                 yield from _commands(f"{name} {part}", inner)
 
 
-def _shown(command: Described) -> Iterator[Described]:
+def _visible_params(command: ClickInfo) -> Iterator[ClickInfo]:
     return (each for each in command["params"] if not each.get("hidden"))
 
 
-def _page(commands: list[tuple[str, Described]]) -> Iterator[str]:
-    """Return the lines of the manual page (man 7 man)."""
+def _page(commands: list[tuple[str, ClickInfo]]) -> Iterator[str]:
+    """Yield the lines of the man page, in man(7) format."""
     (_, first), *others = commands
     summary, *description = _paragraphs(first["help"])
     yield f'.TH P2PFL-NODE 1 "" "p2pfl-node {__version__}"'
@@ -76,31 +76,33 @@ def _page(commands: list[tuple[str, Described]]) -> Iterator[str]:
     yield from (".SH DESCRIPTION", *description, ".SH COMMANDS")
     for _, command in others:
         if "commands" not in command:
-            yield f'.SS "{_escaped(command["usage"])}"'
+            yield f'.SS "{_escape_roff(command["usage"])}"'
             yield "\n.PP\n".join(_paragraphs(command["help"]))
-            for option in _shown(command):
+            for option in _visible_params(command):
                 if option["param_type_name"] == "option" and option["name"] != "help":
-                    yield from (".TP", rf"\fB{_escaped(', '.join(option['opts'] + option['secondary_opts']))}\fR")
-                    yield _escaped(option["help"] or "")
+                    yield from (".TP", rf"\fB{_escape_roff(', '.join(option['opts'] + option['secondary_opts']))}\fR")
+                    yield _escape_roff(option["help"] or "")
     yield ".SH FILES"
     for path, text in FILES.items():
-        yield from (".TP", rf"\fI{_escaped(path)}\fR", text)
+        yield from (".TP", rf"\fI{_escape_roff(path)}\fR", text)
 
 
 def _paragraphs(text: str | None) -> list[str]:
-    return [_escaped(" ".join(part.split())) for part in textwrap.dedent(text or "").replace("\b", "").split("\n\n")]
+    return [
+        _escape_roff(" ".join(part.split())) for part in textwrap.dedent(text or "").replace("\b", "").split("\n\n")
+    ]
 
 
-def _escaped(text: str) -> str:
-    # A line that begins with a dot or a quote would be a command of roff.
+def _escape_roff(text: str) -> str:
+    # roff treats a line that begins with a dot or a quote as a request.
     text = text.replace("\\", r"\e").replace("-", r"\-")
     return rf"\&{text}" if text.startswith((".", "'")) else text
 
 
-def _offered(commands: list[tuple[str, Described]]) -> Iterator[tuple[str, str]]:
-    """Return the words that may follow each command, and each option that takes one of a few words."""
+def _completions(commands: list[tuple[str, ClickInfo]]) -> Iterator[tuple[str, str]]:
+    """Yield the completions for each command, and for each option that has a fixed set of choices."""
     for name, command in commands:
-        options = [each for each in _shown(command) if each["param_type_name"] == "option"]
+        options = [each for each in _visible_params(command) if each["param_type_name"] == "option"]
         names = [text for option in options for text in option["opts"] + option["secondary_opts"]]
         yield name, " ".join([*command.get("commands", {}), *(text for text in names if text.startswith("--"))])
         for option in options:

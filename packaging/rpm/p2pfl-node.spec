@@ -1,12 +1,12 @@
-# Built by packaging/rpm/build-rpm (`make rpm`), which makes the sources, fills in what stands between at signs here, and
-# passes _binary_payload and python. So the source package holds all that it takes to build it again: rpmbuild --rebuild
-# The scriptlets are written out instead of by the distribution's macros, so that the package is the same wherever it
-# is built. What RHEL 8's rpm 4.14 can't read is avoided: xz payload, no build-id links.
+# Built by packaging/rpm/build-rpm (`make rpm`), which creates the sources, fills in the placeholders between at signs, and
+# defines _binary_payload and python. The source package is self-contained: rpmbuild --rebuild
+# The scriptlets avoid the distribution's macros, so that the package is identical wherever it is built. For RHEL 8's
+# rpm 4.14, it uses an xz payload and no build-id links.
 %global python_version @PYTHON_VERSION@
 %{!?python:%global python /usr/bin/python%{python_version}}
 %global tree /usr/lib64/p2pfl-node
 %global site %{tree}/lib/python%{python_version}/site-packages
-# 0 with build-rpm --core: then only p2pfl-node-core is built, and its policy.
+# 0 with build-rpm --core, which builds only p2pfl-node-core and its policy.
 %global with_trainer @WITH_TRAINER@
 %global _docdir_fmt %{name}
 %global _source_payload w1.gzdio
@@ -16,10 +16,10 @@
 %global __os_install_post %{nil}
 %global _binary_filedigest_algorithm 8
 %global _source_filedigest_algorithm 8
-# The private tree neither offers its libraries to others nor takes theirs.
+# The bundled tree generates no automatic Provides or Requires.
 %global __requires_exclude_from ^%{tree}/.*$
 %global __provides_exclude_from ^%{tree}/.*$
-# The same sources give the same package, byte for byte.
+# Reproducible build: the same sources give a byte-identical package.
 %global use_source_date_epoch_as_buildtime 1
 %global clamp_mtime_to_source_date_epoch 1
 %global _buildhost reproducible
@@ -27,7 +27,7 @@
 Name:           p2pfl-node
 Version:        @VERSION@
 Release:        1
-Summary:        Federated learning with no server to lose
+Summary:        Peer-to-peer federated learning without a central server
 License:        Apache-2.0
 URL:            https://p2pfl-node.invalid/
 Packager:       p2pfl-node <maintainers@p2pfl-node.invalid>
@@ -39,14 +39,14 @@ Requires:       %{name}-core = %{version}-%{release}
 Requires:       p2pfl-trainer = %{version}-%{release}
 
 %description
-One node of a federated learning cluster. Several organisations keep their data
-and run one node each. Raft elects one of them, for a while, to average what
-all have trained; when it dies, another takes over and nothing is lost.
+A node of a cross-silo federated learning cluster. Each organisation keeps its
+data and runs one node. Raft elects one node at a time as the aggregator. If it
+fails, another node takes over and no progress is lost.
 
-This package installs a node that trains: the daemon, and PyTorch for the CPU.
+This package installs a complete node: the daemon and CPU-only PyTorch.
 
 %package core
-Summary:        The daemon and the command line of p2pfl-node
+Summary:        Daemon and command line interface of p2pfl-node
 License:        @LICENCE_CORE@
 Group:          System Environment/Daemons
 Requires:       /usr/bin/python%{python_version}
@@ -62,8 +62,8 @@ Requires(postun): systemd
 @BUNDLED_CORE@
 
 %description core
-Everything but PyTorch. It trains when p2pfl-trainer is installed, or when
-/etc/sysconfig/p2pfl-trainer names a Python that has PyTorch.
+Everything except PyTorch. To train, install p2pfl-trainer, or set a Python
+interpreter that has PyTorch in /etc/sysconfig/p2pfl-trainer.
 
 %if %{with_trainer}
 %package -n p2pfl-trainer
@@ -74,8 +74,8 @@ Requires:       %{name}-core = %{version}-%{release}
 @BUNDLED_TRAINER@
 
 %description -n p2pfl-trainer
-PyTorch for the CPU, and what reads tables. For a GPU, do without this package
-and name a Python of your own in /etc/sysconfig/p2pfl-trainer.
+CPU-only PyTorch, and the libraries for tabular data. To use a GPU, omit this
+package and set your own Python interpreter in /etc/sysconfig/p2pfl-trainer.
 %endif
 
 %package selinux
@@ -85,13 +85,13 @@ Group:          System Environment/Base
 BuildArch:      noarch
 Requires:       %{name}-core = %{version}-%{release}
 Requires:       selinux-policy-base
-# semanage, which labels the ports, is in a package of its own.
+# semanage, which labels the ports, is in a separate package.
 Requires(post): policycoreutils, policycoreutils-python-utils
 Requires(postun): policycoreutils, policycoreutils-python-utils
 
 %description selinux
 Confines the node to its own ports, configuration and state, and its trainer to
-the data, without keys or network.
+the data, with no access to keys or the network.
 
 %prep
 %setup -q
@@ -118,7 +118,7 @@ $pip wheels/trainer/*.whl
 %{python} packaging/rpm/tree.py check %{buildroot}%{tree} --not-inside %{buildroot} --not-inside %{_builddir}
 %{python} packaging/rpm/tree.py list %{buildroot} %{site} --of-core $core
 ln -s ../../../bin/python%{python_version} %{buildroot}%{tree}/bin/python
-# For another Python than ours: the node's own modules, without the libraries that are compiled for ours.
+# For a site's own Python: expose the node's modules without the libraries that are compiled for the packaged version.
 for package in appliance p2pfl_node; do
     ln -s ../lib/python%{python_version}/site-packages/$package %{buildroot}%{tree}/python/$package
 done
@@ -144,7 +144,7 @@ install -d %{buildroot}/var/lib/p2pfl-node/site %{buildroot}/var/lib/p2pfl-train
 install -D -m 0644 packaging/selinux/p2pfl_node.pp.bz2 %{buildroot}/usr/share/selinux/packages/p2pfl_node.pp.bz2
 
 %check
-# The tree as installed, and nothing else: -I shuts out the builder's own packages.
+# Import from the packaged tree only: -I and -S exclude the build host's packages.
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
 import appliance.node.wiring, appliance.cli.main, appliance.trainer.prepare"
 %if %{with_trainer}
@@ -170,7 +170,7 @@ if [ -x /usr/bin/firewall-cmd ]; then firewall-cmd --reload --quiet >/dev/null 2
 %preun core
 if [ $1 -eq 0 ]; then
     systemctl --no-reload disable p2pfl-node.service >/dev/null 2>&1 || :
-    # By both names, so that this waits until the trainer has saved its work, too.
+    # Name both units, so that this also waits until the trainer has saved its checkpoint.
     systemctl stop p2pfl-node.service p2pfl-trainer.service >/dev/null 2>&1 || :
 fi
 
@@ -180,7 +180,7 @@ if [ $1 -ge 1 ]; then systemctl start --no-block p2pfl-node-restart.service >/de
 
 %if %{with_trainer}
 %post -n p2pfl-trainer
-# For a core that already runs; an upgrade is the core's matter.
+# On first install, restart a node that is already running. The core package handles upgrades.
 if [ $1 -eq 1 ]; then systemctl try-restart p2pfl-node.service >/dev/null 2>&1 || :; fi
 %endif
 
@@ -195,14 +195,14 @@ if selinuxenabled 2>/dev/null; then
 fi
 
 %triggerpostun selinux -- %{name}-selinux < 0.2.0
-# Release 0.1 labelled a UDP port, too. Whoever labels it by hand later keeps that.
+# Release 0.1 also labelled a UDP port. A label that an operator adds manually after the upgrade is kept.
 if semanage port -l -C -n 2>/dev/null | grep -Eq '^p2pfl_node_port_t +udp +(.*, )?7001(,|$)'; then
     semanage port -d -t p2pfl_node_port_t -p udp 7001 || :
 fi
 
 %postun selinux
 if [ $1 -eq 0 ]; then
-    # Ports and folders with labels of the module, an operator's among them: with one left, it can't be removed.
+    # Delete all port and file labels that use the module's types, including an operator's: they block its removal.
     { semanage port -E; semanage fcontext -E; } 2>/dev/null \
         | sed -n "s/ -r '[^']*'//; s/ -a \(.*-t p2pfl_\)/ -d \1/p" | semanage import >/dev/null 2>&1 || :
     semodule -n -s targeted -r p2pfl_node >/dev/null 2>&1 || :

@@ -1,1 +1,1 @@
-"""The demonstration: five real nodes on loopback, one killed leader, and the tables that the paper prints."""
+"""The demo: five real nodes on loopback, a leader failover, and the paper's two tables."""

@@ -1,4 +1,4 @@
-"""The demonstration's output: a live table on a terminal, plain lines elsewhere."""
+"""Demo output: a live table on a terminal, plain lines otherwise."""
 
 import time
 from types import TracebackType
@@ -21,10 +21,10 @@ _STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", "dead"
 
 
 class ConsoleDisplay:
-    """Shows the demonstration on a console. A context manager; only live on a terminal."""
+    """Context manager that renders the demo on a console."""
 
     def __init__(self, console: Console) -> None:
-        """``console``: gets colours and a live table only if it is a terminal."""
+        """Use colours and a live table only if ``console`` is a terminal."""
         self._console = console
         self._started = time.monotonic()
         self._live = Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
@@ -41,7 +41,7 @@ class ConsoleDisplay:
             self._live.stop()
 
     def say(self, text: str, *, loud: bool = False) -> None:
-        """Print an event with its time."""
+        """Print an event with the elapsed time."""
         line = f"{time.monotonic() - self._started:6.1f} s  {text}"
         self._console.print(line, style="bold" if loud else None, highlight=False, soft_wrap=True)
 
@@ -59,7 +59,7 @@ class ConsoleDisplay:
 
 def _cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBar, ...]:
     if state is None:
-        return (Text(name, style="red"), Text("no answer", style="red"), *[Text("")] * 5)
+        return (Text(name, style="red"), Text("no response", style="red"), *[Text("")] * 5)
     accuracy = "" if state.judged is None else f"{state.judged.metrics.accuracy:.2%}"
     training: Text | ProgressBar = Text("")
     if state.progress is not None:
@@ -79,13 +79,13 @@ def _cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBar, ..
 def table_one(
     start: LineageEntry, updates: dict[NodeName, UpdateView], aggregated: LineageEntry, *, is_mnist: bool
 ) -> Table:
-    """Return the paper's Table I for one round: each participant's update, and the global model made of them."""
+    """Build the paper's Table I for one round: each participant's update, and the aggregated global model."""
     table = Table(box=SIMPLE_HEAD, title=f"Table I: round {aggregated.round}", title_justify="left")
     table.add_column("model")
     for heading in ("samples", "accuracy", "loss", "paper (MNIST)"):
         table.add_column(heading, justify="right")
     table.add_row(
-        "global, at the start",
+        "initial global model",
         "",
         f"{start.accuracy:.2%}",
         f"{start.loss:.4f}",
@@ -107,23 +107,23 @@ def table_one(
         style="bold",
     )
     if not is_mnist:
-        table.caption = "Embedded digits, not MNIST: compare the shape, not the figures."
+        table.caption = "Bundled digits, not MNIST: compare the trend, not the values."
         table.caption_justify = "left"
     return table
 
 
 def table_two(rows: list[Row]) -> Table:
-    """Return the paper's Table II: after each step, which nodes are follower (F), candidate (C) or leader (L)."""
+    """Build the paper's Table II: each node's role after each event, as follower (F), candidate (C) or leader (L)."""
     table = Table(box=SIMPLE_HEAD, title="Table II: F follower, C candidate, L leader, - dead", title_justify="left")
     table.add_column("time", justify="right")
-    table.add_column("what happened")
+    table.add_column("event")
     table.add_column("term", justify="right")
     for name in rows[0].states:
         table.add_column(name, justify="center")
     before: set[NodeName] = set()
     for row in rows:
         leaders = {name for name, letter in row.states.items() if letter == LETTERS["leader"]}
-        # An old leader that has not yet heard of its successor's term doesn't count.
+        # Show a stale leader, which has not yet seen its successor's term, as a follower.
         leads = leaders - before or leaders
         before = leaders
         letters = {**row.states, **dict.fromkeys(leaders - leads, LETTERS["follower"])}

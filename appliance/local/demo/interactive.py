@@ -1,4 +1,7 @@
-"""The demonstration's own web server: shows the console of any running node, with a button that kills the leader."""
+"""The interactive demo: a cluster that runs until Ctrl-C, with a web console that can kill the leader.
+
+A small web server proxies the console to any running node. Killed nodes are restarted automatically.
+"""
 
 import asyncio
 import contextlib
@@ -22,32 +25,29 @@ from appliance.operator.console import page
 from appliance.operator.server import LOOPBACK, refuse_foreign_pages
 from appliance.operator.views import Status
 
-# Runs a cluster for visitors, who may kill its leader as often as they like: each dead node is started again.
-
-
 BACK_AFTER_S = 15.0
-"""A dead node is started after this time, if no visitor has started it."""
+"""Delay before a dead node is restarted automatically."""
 LOOK_EVERY_S = 0.2
 ELECTED_WITHIN_S = 20.0
 
 
 class Keeper:
-    """Kills and starts the nodes of a cluster. Its methods run on one event loop, in the main thread."""
+    """Kills and restarts the nodes of a cluster. All methods run on one event loop, in the main thread."""
 
     def __init__(self, cluster: LocalCluster, say: Callable[[str], None]) -> None:
-        """``say`` shows a sentence to the user who started the demonstration."""
+        """``report`` prints a message for the user who started the demo."""
         self._cluster = cluster
         self._say = say
         self._dead_since: dict[NodeName, float] = {}
         self._started: dict[NodeName, float] = {}
 
     def living(self) -> list[NodeProcess]:
-        """Return the running nodes. The one that has run for the longest time is first."""
+        """Return the running nodes, longest uptime first."""
         running = [node for node in self._cluster.nodes if node.is_running]
         return sorted(running, key=lambda node: self._started.get(node.name, 0.0))
 
     async def keep(self) -> None:
-        """Start each node again that has been dead for some seconds. Never returns."""
+        """Restart every node that has been dead for ``RESTART_DELAY_S``. Never returns."""
         while True:
             now = time.monotonic()
             for node in self._cluster.nodes:
@@ -58,7 +58,7 @@ class Keeper:
             await asyncio.sleep(LOOK_EVERY_S)
 
     def start(self, name: NodeName) -> None:
-        """Start a node if it does not run. Raises OperatorError if no node has this name."""
+        """Start a node unless it is running. Raises OperatorError if the name is unknown."""
         node = next((node for node in self._cluster.nodes if node.name == name), None)
         if node is None:
             raise OperatorError(f"there is no node {name}")
@@ -66,26 +66,26 @@ class Keeper:
             node.start()
             self._started[name] = time.monotonic()
             self._dead_since.pop(name, None)
-            self._say(f"{name} is started again")
+            self._say(f"{name} restarted")
 
     async def kill_leader(self) -> str:
-        """Kill the leader with SIGKILL; return a sentence that says which node took over, and how fast.
+        """Kill the leader with SIGKILL, and return a message with the new leader and the failover time.
 
         Raises:
-            OperatorError: there is no leader, or too few nodes would be left to elect another one.
+            OperatorError: there is no leader, or the remaining nodes would not form a quorum.
         """
         seen = await asyncio.to_thread(statuses, self.living())
         leader = self._leader(seen)
         needed = len(self._cluster.nodes) // 2 + 1
         if len(seen) <= needed:
             raise OperatorError(
-                f"{leader.name} was spared: {len(seen)} of {len(self._cluster.nodes)} nodes are up, and {needed} must "
-                "be. The others come back in some seconds."
+                f"{leader.name} was not killed: {len(seen)} of {len(self._cluster.nodes)} nodes are up, and a quorum "
+                f"needs {needed}. The others restart in a few seconds."
             )
         term = max(status.term for status in seen)
         killed = time.monotonic()
         leader.kill()
-        self._say(f"{leader.name}, the leader, is killed")
+        self._say(f"killed the leader, {leader.name}")
         found = partial(self._successor, term)
         successor = await asyncio.to_thread(until, found, "a new leader", ELECTED_WITHIN_S)
         text = f"{successor} took over {time.monotonic() - killed:.2f} s after {leader.name} was killed."
@@ -96,29 +96,29 @@ class Keeper:
         newest = max((status for status in seen if status.leader), key=lambda status: status.term, default=None)
         leader = None if newest is None or newest.leader is None else self._cluster[newest.leader]
         if leader is None or not leader.is_running:
-            raise OperatorError("Nobody leads now: wait for the election.")
+            raise OperatorError("There is no leader: wait for the election.")
         return leader
 
     def _successor(self, term: int) -> NodeName | None:
-        """Return the leader of a later term."""
+        """Return the leader of a term after ``term``, if there is one."""
         return next((status.leader for status in statuses(self.living()) if status.term > term and status.leader), None)
 
 
 PORT = 7070
-"""Easy to remember. If it is not free, another port is used."""
+"""The preferred port. If it is in use, the OS picks another."""
 RETRY_S = 0.05
 SILENT_S = 4.0
-"""A node that is silent for longer is dead: it sends an event every two seconds."""
+"""A node sends an event every two seconds, so it is considered dead after this long without one."""
 LONGEST_EVENT = 1 << 20
 
 
 @contextlib.asynccontextmanager
 async def front(keeper: Keeper) -> AsyncIterator[str]:
-    """Serve the page as long as the context lasts; yield its address."""
+    """Serve the console for the duration of the context, and yield its URL."""
     try:
-        listener = tcp_listener("the page's port", LOOPBACK, PORT)
+        listener = tcp_listener("the demo console's port", LOOPBACK, PORT)
     except OperatorError:
-        listener = tcp_listener("the page's port", LOOPBACK, 0)
+        listener = tcp_listener("the demo console's port", LOOPBACK, 0)
     timeout = aiohttp.ClientTimeout(total=None, sock_read=SILENT_S)
     async with aiohttp.ClientSession(timeout=timeout, read_bufsize=LONGEST_EVENT) as session:
         nodes = _Nodes(keeper, session)
@@ -133,7 +133,7 @@ async def front(keeper: Keeper) -> AsyncIterator[str]:
 
 
 def _orders(keeper: Keeper) -> list[web.RouteDef]:
-    """Return the routes of the page's two buttons. Each answers with a sentence for the visitor."""
+    """Return the routes for the console's kill and start buttons. Response bodies are messages for the user."""
 
     async def kill(_: web.Request) -> web.Response:
         try:
@@ -152,18 +152,18 @@ def _orders(keeper: Keeper) -> list[web.RouteDef]:
 
 
 class _Nodes:
-    """Forwards requests to a running node. If that node dies, to another one."""
+    """Proxies requests to a running node, and fails over to another if that node dies."""
 
     def __init__(self, keeper: Keeper, session: aiohttp.ClientSession) -> None:
         self._keeper = keeper
         self._session = session
 
     async def events(self, request: web.Request) -> web.StreamResponse:
-        """Send events to a page until it is closed."""
+        """Stream server-sent events until the client disconnects."""
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-cache"})
         await response.prepare(request)
         async with contextlib.aclosing(self._all_events()) as events:
-            with contextlib.suppress(ConnectionError):  # the page is closed
+            with contextlib.suppress(ConnectionError):  # the client disconnected
                 async for event in events:
                     await response.write(event)
         return response
@@ -177,14 +177,14 @@ class _Nodes:
             await asyncio.sleep(RETRY_S)
 
     async def _events_of(self, node: NodeProcess) -> AsyncGenerator[bytes]:
-        """Yield a node's events until it dies. Drop an incomplete one, which would corrupt the next node's first."""
+        """Yield a node's events until it dies. Drop a partial event, which would corrupt the next node's first."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
             async with self._session.get(f"{_address(node)}/v1/events") as answer:
                 while answer.ok and (event := await answer.content.readuntil(b"\n\n")).endswith(b"\n\n"):
                     yield event
 
     async def read(self, request: web.Request) -> web.Response:
-        """Return the answer of the first node that answers."""
+        """Proxy a GET request to the first node that responds."""
         for node in self._keeper.living():
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
                 async with self._session.get(_address(node) + request.path_qs) as answer:
@@ -193,18 +193,15 @@ class _Nodes:
                         body=await answer.read(),
                         headers={"Content-Type": answer.headers["Content-Type"]},
                     )
-        return web.Response(status=503, text="no node answers yet\n")
+        return web.Response(status=503, text="no node is responding yet\n")
 
 
 def _address(node: NodeProcess) -> str:
     return f"http://{LOOPBACK}:{node.config.operator.port}"
 
 
-# The demonstration that stays: a cluster to play with, until Ctrl-C.
-
-
 async def stay(cluster: LocalCluster, say: Callable[[str], None]) -> None:
-    """Serve the page and keep the cluster's nodes alive. Never returns; ``say`` shows a line to the user."""
+    """Serve the console and restart dead nodes. Never returns. ``report`` prints a message for the user."""
     keeper = Keeper(cluster, say)
     async with front(keeper) as address:
         say(invitation(address, os.environ))
@@ -214,13 +211,13 @@ async def stay(cluster: LocalCluster, say: Callable[[str], None]) -> None:
 
 
 def invitation(address: str, environment: Mapping[str, str]) -> str:
-    """Return the page's address, and how to open it from the user's own machine."""
+    """Return the startup message: the console's URL and, in an SSH session, the port forwarding command."""
     lines = [
         "",
         f"    {address}",
         "",
-        "Kill the leader on this page, and watch training go on.",
-        f"A dead node comes back by itself after {BACK_AFTER_S:.0f} s. Ctrl-C ends everything.",
+        "Kill the leader on this page, and watch training continue.",
+        f"A dead node restarts automatically after {BACK_AFTER_S:.0f} s. Press Ctrl-C to stop.",
     ]
     if connection := environment.get("SSH_CONNECTION"):
         place, host = urlsplit(address), connection.split()[2]
@@ -229,5 +226,5 @@ def invitation(address: str, environment: Mapping[str, str]) -> str:
 
 
 def has_display(environment: Mapping[str, str]) -> bool:
-    """Tell whether a browser can open a window for the user."""
+    """Return whether a graphical display is available for a browser."""
     return bool(environment.get("DISPLAY") or environment.get("WAYLAND_DISPLAY"))

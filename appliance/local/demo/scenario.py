@@ -1,4 +1,4 @@
-"""The demonstration's steps, in order: each waits for its result with a timeout, and fails with one sentence."""
+"""The scripted demo: its cluster settings and its steps. Each step has a timeout and fails with a one-line error."""
 
 import re
 import time
@@ -18,20 +18,17 @@ from appliance.local.timeline import Timeline
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status, UpdateView
 
-# The clusters of the demonstration, with their data and training settings.
-
-
 PAPERS = Privacy("sealed", trusted_sites=True)
-"""The paper's exchange: each leader reads every update."""
+"""The paper's sealed exchange, in which the aggregator can read every update."""
 
 
 def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> ClusterPlan:
-    """Return a cluster on free ports.
+    """Return the plan for a demo cluster on free ports.
 
     Args:
-        mnist: the folder with MNIST; None: the digits that ship with the package.
-        stays: a cluster for visitors: a round takes about three seconds, and the accuracy rises for minutes. Its nodes
-            hide their updates, as in clusters from ``init``. Otherwise the exchange is the paper's.
+        mnist: the MNIST directory, or None to use the bundled digits.
+        interactive: tune for the interactive demo: a round takes about three seconds, and accuracy keeps rising for
+            minutes. It uses secure aggregation, like clusters from ``init``. Otherwise the paper's exchange is used.
     """
     rounds = Rounds(interval_s=0.0, deadline_s=60.0)
     privacy, delivery = PAPERS, Delivery(window_s=0.2)
@@ -42,7 +39,7 @@ def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> Clust
     elif mnist:
         training = Training()
     else:
-        # The digits are few. Many epochs make a round long enough to watch, and to kill its leader.
+        # The dataset is small, so use many epochs to make a round long enough to watch and to kill the leader in.
         training = Training(epochs=15, batch_size=32)
     return ClusterPlan(
         nodes=nodes,
@@ -60,27 +57,27 @@ T = TypeVar("T")
 
 POLL_S = 0.05
 WITHIN_S = 120.0
-"""The timeout for each step and each round: twice as long as a round of the demonstration may take."""
+"""Timeout for each step and each round: twice the demo's round deadline."""
 ROUNDS_BEFORE_KILL = 2
 
 _COUNTED = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
 
 
 class Display(Protocol):
-    """Shows the demonstration."""
+    """Output interface of the demo."""
 
     def say(self, text: str, *, loud: bool = False) -> None:
-        """Show an event permanently; ``loud``: it is an important one."""
+        """Print a permanent event line, emphasized if ``important``."""
 
     def show(self, states: dict[NodeName, Status | None]) -> None:
-        """Show the nodes' present states, in place of the former ones."""
+        """Replace the displayed node statuses."""
 
 
 class Story:
-    """One run of the demonstration. ``perform`` raises OperatorError, with one sentence, as soon as a step fails."""
+    """One run of the scripted demo. ``run`` raises OperatorError as soon as a step fails."""
 
     def __init__(self, cluster: LocalCluster, rounds: int, display: Display) -> None:
-        """``rounds``: how many rounds must be committed, including those with the kill and the resignation."""
+        """``rounds`` is the number of rounds to commit, including those with the kill and the resignation."""
         self._cluster = cluster
         self._rounds = rounds
         self._display = display
@@ -110,10 +107,10 @@ class Story:
             self._collect_elections(node)
         self._stop()
 
-    # --- acts --------------------------------------------------------------------------------------------------------
+    # --- steps -------------------------------------------------------------------------------------------------------
 
     def _kill_leader_in_mid_round(self) -> NodeProcess:
-        """Kill the leader while it has some updates of a round, and waits for others."""
+        """Kill the leader after it has received some, but not all, updates of a round."""
 
         def caught() -> tuple[NodeProcess, int, int] | None:
             name = self._agreed_leader()
@@ -124,7 +121,7 @@ class Story:
             counts = [(int(match[1]), int(match[2])) for match in waits if match]
             return (self._cluster[name], *counts[0]) if counts and counts[0][1] > 0 else None
 
-        victim, round_, counted = self._until("a round with some updates in it", caught)
+        victim, round_, counted = self._until("a round with some updates received", caught)
         self._collect_elections(victim)
         at = time.time()
         victim.kill()
@@ -137,31 +134,31 @@ class Story:
         return victim
 
     def _recover(self) -> None:
-        """Wait until another node leads, and has committed the open round without any site training twice."""
+        """Wait until a new leader has committed the open round without any site retraining."""
         killed = time.monotonic()
         round_ = self.killed_in_round
         leader = self._until("a new leader", self._agreed_leader)
         self.election_s = time.monotonic() - killed
-        self._display.say(f"{leader} leads after {self.election_s:.2f} s, and opens round {round_} again", loud=True)
+        self._display.say(f"{leader} is leader after {self.election_s:.2f} s, and reopens round {round_}", loud=True)
         self.wait_for_round(round_)
         self.recovery_s = time.monotonic() - killed
-        self._display.say(f"that is {self.recovery_s:.2f} s after the kill: nothing is lost", loud=True)
+        self._display.say(f"recovered {self.recovery_s:.2f} s after the kill: nothing is lost", loud=True)
 
     def _restart(self, victim: NodeProcess) -> None:
         victim.start()
         self.timeline.add(time.time(), victim.name, "follower", f"{victim.name} is restarted")
-        self._display.say(f"{victim.name} is started again")
+        self._display.say(f"{victim.name} is restarted")
 
         def caught_up() -> bool:
             newest = self._newest_model()
             state = self._states.get(victim.name)
             return newest is not None and newest.updates == len(self._cluster.nodes) and state is not None
 
-        self._until(f"{victim.name} taking part again", caught_up)
-        self._display.say(f"{victim.name} has caught up and takes part")
+        self._until(f"{victim.name} to rejoin", caught_up)
+        self._display.say(f"{victim.name} has caught up and participates again")
 
     def _resign(self) -> None:
-        """Ask the leader to resign, as an operator would, and wait until another node leads."""
+        """Ask the leader to resign, as an operator would, and wait for a new leader."""
         before = self._until("a leader", self._agreed_leader)
         self.timeline.add(time.time(), before, "leader", f"{before} resigns")
         NodeApi(self._cluster[before].config.state).resign()
@@ -172,47 +169,47 @@ class Story:
             return leader if leader != before else None
 
         after = self._until("another leader", successor)
-        self._display.say(f"{after} leads now")
+        self._display.say(f"{after} is the new leader")
 
     def is_over(self) -> bool:
-        """Tell whether every node's last status has all rounds, and Table I is complete for one of them."""
+        """Return whether every node has committed all rounds, and Table I is complete for one of them."""
         return all_have(self._rounds, self._states.values()) and self.table_round() is not None
 
     def table_round(self) -> Round | None:
-        """Return the newest judged round for which every node's update was seen. Table I shows this round."""
+        """Return the round for Table I: the latest evaluated round for which every node's update was observed."""
         self._newest_model()
         judged = {model.round for model in self.lineage if model.metrics is not None}
         complete = {round_ for round_, updates in self.updates.items() if len(updates) == len(self._cluster.nodes)}
         return max(judged & complete, default=None)
 
     def check_lineages(self) -> None:
-        """Raise OperatorError unless all nodes have the same lineage, as far as each knows it."""
+        """Raise OperatorError unless the nodes' lineages are prefixes of each other and cover all rounds."""
         lineages = {node.name: node.lineage() for node in self._cluster.nodes}
         shortest = min(len(lineage) for lineage in lineages.values())
         self.lineage = fullest(lineages.values())
         for name, lineage in lineages.items():
             if any(model.digest != other.digest for model, other in zip(lineage, self.lineage, strict=False)):
-                raise OperatorError(f"the lineage of {name} is another one than the others'")
+                raise OperatorError(f"the lineage of {name} differs from that of the other nodes")
         if shortest <= self._rounds:
-            raise OperatorError(f"a node knows only {shortest - 1} of {self._rounds} rounds")
+            raise OperatorError(f"a node has only {shortest - 1} of {self._rounds} rounds")
 
     def _stop(self) -> None:
         codes = self._cluster.stop()
         wrong = {name: code for name, code in codes.items() if code != 0}
         if wrong:
-            raise OperatorError(f"these nodes did not end cleanly: {wrong}")
+            raise OperatorError(f"these nodes did not exit cleanly: {wrong}")
         self._display.say("all nodes have stopped")
 
-    # --- watching ----------------------------------------------------------------------------------------------------
+    # --- polling -----------------------------------------------------------------------------------------------------
 
     def wait_for_round(self, last: Round) -> None:
-        """Wait until this round is committed. Each round has its own timeout: the total depends on the machine."""
+        """Wait until this round is committed. The timeout is per round, since the total depends on the machine."""
         while self._version < last:
             following = self._version + 1
-            self._until(f"round {following}", lambda: self._version >= following)  # noqa: B023 - asked at once
+            self._until(f"round {following}", lambda: self._version >= following)  # noqa: B023 - called immediately
 
     def _until(self, what: str, condition: Callable[[], T | None]) -> T:
-        """Poll all nodes until the condition returns a result; return that."""
+        """Poll all nodes until ``condition`` returns a truthy value, and return that."""
 
         def polled() -> T | None:
             self.poll()
@@ -221,13 +218,13 @@ class Story:
         return until(polled, what, WITHIN_S, POLL_S)
 
     def poll(self) -> None:
-        """Read the status of all nodes once; show it, and new events."""
+        """Fetch every node's status once, and display it along with any new events."""
         nodes = self._cluster.nodes
         seen = self._pool.map(lambda node: node.status(), nodes)
         self._states = dict(zip((node.name for node in nodes), seen, strict=True))
         for name, state in self._states.items():
             if state is not None and trains_again(state):
-                raise OperatorError(f"{name} trains twice for round {state.round}: its update was not kept")
+                raise OperatorError(f"{name} is retraining for round {state.round}: its pending update was lost")
             if state is not None and state.update is not None:
                 self.updates[state.update.round][name] = state.update
         self._display.show(self._states)
@@ -236,9 +233,9 @@ class Story:
             self._version = newest.version
             text = f"round {newest.round} is committed: {newest.updates} of {newest.members} updates"
             if newest.version:
-                text += f"; version {newest.version - 1} has {self.lineage[-2].accuracy:.2%} right"
+                text += f"; version {newest.version - 1} has accuracy {self.lineage[-2].accuracy:.2%}"
             else:
-                text = "the first model is made, version 0"
+                text = "the initial model is committed as version 0"
             self._display.say(text)
 
     def _newest_model(self) -> LineageEntry | None:
@@ -253,11 +250,11 @@ class Story:
         try:
             self.lineage = self._cluster[versions[max(versions)]].lineage()
         except OperatorError:
-            return None  # it died just now
+            return None  # the node just died
         return self.lineage[-1] if self.lineage else None
 
     def _agreed_leader(self) -> NodeName | None:
-        """Return the leader that all running nodes follow; None while they don't agree."""
+        """Return the leader that all running nodes follow, or None if they don't agree."""
         leaders = {state.leader for state in self._states.values() if state is not None}
         running = {node.name for node in self._cluster.nodes if node.is_running}
         answered = {name for name, state in self._states.items() if state is not None}
@@ -270,5 +267,5 @@ class Story:
         self.timeline.add_elections(node.name, elections(node))
 
     def close(self) -> None:
-        """End the polling threads."""
+        """Shut down the polling threads."""
         self._pool.shutdown(wait=False, cancel_futures=True)

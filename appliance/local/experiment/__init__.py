@@ -1,1 +1,1 @@
-"""The paper's experiments on real nodes, reported with plots, beside the paper's own figures."""
+"""Reproductions of the paper's experiments on real nodes, with reports and plots that compare the results."""

@@ -1,4 +1,4 @@
-"""How long a cluster has no leader, and no new global model, after its leader was killed while it worked."""
+"""Failover experiment: time to a new leader and to the next global model after the leader is killed."""
 
 import random
 import time
@@ -15,12 +15,12 @@ from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.experiment.statistics import Durations
 
 SETTLES_WITHIN_S = 3.0
-"""A new leader is killed after a random time up to this one."""
+"""Upper bound of the random delay before each leader is killed."""
 LEADER_STEP_S, MODEL_STEP_S = 0.1, 0.25
 
 
 class Kill(Struct, frozen=True):
-    """One killed leader, with the seconds until another node led, and until the next global model was committed."""
+    """One failover: seconds from the kill to a new leader, and to the next committed global model."""
 
     victim: NodeName
     leader_s: float
@@ -28,8 +28,8 @@ class Kill(Struct, frozen=True):
 
 
 def failover(laboratory: ExperimentRunner, kills: int, seed: int) -> Result:
-    """Kill one leader after another. Raises OperatorError."""
-    chance, safety = random.Random(seed), Safety()  # noqa: S311 - only for the times of the kills
+    """Kill the leader ``kills`` times and measure each failover. Raises OperatorError."""
+    chance, safety = random.Random(seed), Safety()  # noqa: S311 - only used for the kill times
     seen = []
     with laboratory.running(laboratory.new_cluster(laboratory.flat_out())) as cluster:
         for number in range(kills):
@@ -47,7 +47,7 @@ def failover(laboratory: ExperimentRunner, kills: int, seed: int) -> Result:
 
 
 def leader_to_kill(cluster: LocalCluster, chance: random.Random, safety: Safety) -> NodeProcess:
-    """Wait until the cluster works, then for a random time; return the leader."""
+    """Wait until the cluster is healthy, sleep for a random time, and return the leader."""
     while True:
         leader = until(lambda: leader_of_all(cluster, version=1), "all nodes up, with a leader and a model")
         time.sleep(chance.uniform(0.0, SETTLES_WITHIN_S))
@@ -58,7 +58,7 @@ def leader_to_kill(cluster: LocalCluster, chance: random.Random, safety: Safety)
 
 
 def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> Kill:
-    """Kill a leader with SIGKILL, and measure the times. They include the polling interval (20 ms)."""
+    """Kill the leader with SIGKILL and time the failover. The times include the polling interval (20 ms)."""
     survivors = [node for node in cluster.nodes if node is not victim]
     version = max(status.model.version for status in statuses(survivors) if status.model is not None)
     killed = time.monotonic()
@@ -76,30 +76,30 @@ def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> Kill:
     return Kill(victim.name, election, time.monotonic() - killed)
 
 
-# --- what it means (pure) ---------------------------------------------------------------------------------------------
+# --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
 def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed: int) -> Result:
-    """Sum up the kills."""
+    """Summarize the failovers."""
     leader_s, model_s = [kill.leader_s for kill in kills], [kill.model_s for kill in kills]
     leaders, models = Durations.of(leader_s), Durations.of(model_s)
     safe = "no lineage forked and no term had two leaders" if not problems else "; ".join(problems)
     return Result(
         name="failover",
-        title="Failover: leaders killed while all train",
+        title="Failover: killing the leader during training",
         method=[
-            f"Five node processes train on {data}, round after round without rest; default consensus settings. "
-            f"{len(kills)} times the leader is killed with -9 at a random moment, 0 to {SETTLES_WITHIN_S:g} s after "
-            "all nodes were up and followed it; the survivors are asked every 20 ms who leads and which model is "
-            "committed; then the dead node is started again.",
-            "The paper's leader was shut down on purpose, once; what it waited for it does not say.",
+            f"Five node processes train on {data} in back-to-back rounds, with default consensus settings. The leader "
+            f"is killed with SIGKILL {len(kills)} times, at a random time 0 to {SETTLES_WITHIN_S:g} s after all nodes "
+            "are up and follow it. The surviving nodes are polled every 20 ms for the leader and the committed "
+            "model. Then the killed node is restarted.",
+            "The paper shut its leader down deliberately, once, and does not say which event ended its measurement.",
         ],
         findings=[
             f"A new leader after {leaders.median:.2f} s (median of {len(kills)} kills; 90 % within "
             f"{leaders.p90:.2f} s, worst {leaders.worst:.2f} s); paper: {paper_results.NEW_LEADER_S:.0f} s.",
             f"The next global model was committed {models.median:.2f} s after the kill (median; 90 % within "
             f"{models.p90:.2f} s, worst {models.worst:.2f} s).",
-            f"Looked for all along: {safe}.",
+            f"Safety checks throughout the run: {safe}.",
         ],
         reached=not problems and leaders.worst < paper_results.NEW_LEADER_S,
         settings={"data": data, "kills": len(kills), "seed": seed},
@@ -115,7 +115,7 @@ def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed
         tables=[
             ReportTable(
                 f"Seconds after the kill, {len(kills)} kills",
-                ("until", "least", "median", "90 %", "worst", "paper"),
+                ("until", "min", "median", "p90", "max", "paper"),
                 [
                     _row("a new leader", leaders, f"{paper_results.NEW_LEADER_S:.0f}"),
                     _row("the next committed model", models, ""),

@@ -1,4 +1,4 @@
-"""Seven periods: the paper's run of seven days, in which the nodes lead in turn, with shorter periods."""
+"""Leader rotation experiment: the paper's seven-day run with one leader per day, using shorter periods."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,21 +17,21 @@ from appliance.operator.views import LineageEntry
 
 PERIOD_S = 5.0
 DIGITS_EPOCHS = 5
-"""So few that a period has time for several rounds."""
+"""Few enough epochs that several rounds fit in one period."""
 LOOK_EVERY_S = 0.5
 PATIENCE = 4
 """The timeout, as a multiple of the expected time."""
 WHOLE = 0.9
-"""A turn that lasted at least this share of a period ended by resignation. Both times are from the leader's clock."""
+"""A tenure of at least this fraction of a period counts as ended by resignation. Measured on the leader's clock."""
 FAIR = 2
-"""No node may lead more than this many times as often as the average."""
+"""Fairness limit: no node may be leader more than this many times as often as the average."""
 
 
 class Turn(Struct, frozen=True):
-    """The time for which a node leads.
+    """One node's uninterrupted time as leader.
 
     Attributes:
-        begin, end: seconds since 1970 by the node's own clock; ``end`` is None while it leads.
+        begin, end: Unix times on the node's own clock. ``end`` is None while it is still leader.
     """
 
     node: NodeName
@@ -41,12 +41,12 @@ class Turn(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Tell whether the turn lasted for its whole period, and was not ended early by an unplanned election."""
+        """Whether the tenure lasted a full period, instead of being cut short by an unplanned election."""
         return self.end is not None and self.end - self.begin >= WHOLE * PERIOD_S
 
 
 def rotation(laboratory: ExperimentRunner, periods: int) -> Result:
-    """Run five nodes until ``periods`` periods are over. Raises OperatorError."""
+    """Run five nodes for ``periods`` full leadership periods. Raises OperatorError."""
     plan = msgspec.structs.replace(laboratory.flat_out(DIGITS_EPOCHS), consensus=Consensus(period_s=PERIOD_S))
     said = 0
 
@@ -55,25 +55,25 @@ def rotation(laboratory: ExperimentRunner, periods: int) -> Result:
         turns = turns_of([own for node in cluster.nodes for own in elections(node) if own.node == node.name])
         over = up_to_period([turn for turn in turns if turn.end is not None], periods)
         for turn in over[said:]:
-            laboratory.reporter.say(f"{turn.node} has led for {(turn.end or 0) - turn.begin:.1f} s")
+            laboratory.reporter.say(f"{turn.node} was leader for {(turn.end or 0) - turn.begin:.1f} s")
         said, whole = len(over), sum(turn.is_whole for turn in over)
-        laboratory.reporter.step(f"{turns[-1].node if turns else 'nobody'} leads", whole, periods)
+        laboratory.reporter.step(f"leader: {turns[-1].node if turns else 'none'}", whole, periods)
         return over if whole == periods else None
 
     with laboratory.running(laboratory.new_cluster(plan)) as cluster:
-        until(lambda: leader_of_all(cluster), "a leader whom all follow")
+        until(lambda: leader_of_all(cluster), "all nodes to agree on a leader")
         within_s = 60.0 + PATIENCE * periods * PERIOD_S
-        turns = until(enough, f"{periods} periods to be over", within_s, LOOK_EVERY_S)
+        turns = until(enough, f"{periods} periods to complete", within_s, LOOK_EVERY_S)
         names = [node.name for node in cluster.nodes]
         lineage = fullest(node.lineage() for node in cluster.nodes)
     return result_of(turns, names, lineage, data=laboratory.data.source)
 
 
-# --- what it means (pure) ---------------------------------------------------------------------------------------------
+# --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
 def turns_of(changes: Iterable[Election]) -> list[Turn]:
-    """Return all turns, oldest first, from each node's reports about itself."""
+    """Return all tenures, oldest first, from each node's own role changes."""
     turns: list[Turn] = []
     begun: dict[NodeName, Election] = {}
     for change in sorted(changes, key=lambda change: change.at):
@@ -86,7 +86,7 @@ def turns_of(changes: Iterable[Election]) -> list[Turn]:
 
 
 def up_to_period(turns: Sequence[Turn], periods: int) -> list[Turn]:
-    """Return the turns until the given number of whole periods is reached; all turns if it isn't."""
+    """Return the shortest prefix of tenures that has ``periods`` full periods, or all tenures if there are fewer."""
     places = [place for place, turn in enumerate(turns) if turn.is_whole]
     return list(turns[: places[periods - 1] + 1] if len(places) >= periods else turns)
 
@@ -94,7 +94,7 @@ def up_to_period(turns: Sequence[Turn], periods: int) -> list[Turn]:
 def result_of(
     turns: Sequence[Turn], nodes: Sequence[NodeName], lineage: Sequence[LineageEntry], *, data: str
 ) -> Result:
-    """Return the result of the periods that are over."""
+    """Summarize the completed tenures."""
     models = Counter(model.term for model in lineage)
     counts = {node: sum(turn.node == node for turn in turns) for node in nodes}
     share = len(turns) / len(nodes)
@@ -102,22 +102,22 @@ def result_of(
     fair = most <= FAIR * share or most == 1
     whole = sum(turn.is_whole for turn in turns)
     cut = len(turns) - whole
-    short = f", and {cut} turn{'s' if cut > 1 else ''} cut short by an election that nobody asked for" if cut else ""
-    limit = "once" if most == 1 else f"twice its share of {share:.1f}"
+    short = f", and {cut} turn{'s' if cut > 1 else ''} cut short by an unplanned election" if cut else ""
+    limit = "once" if most == 1 else f"twice its fair share of {share:.1f}"
     return Result(
         name="rotation",
-        title="Rotation: the load is shared by turns",
+        title="Leader rotation: nodes take turns as aggregator",
         method=[
-            f"Five node processes train on {data}, round after round; a period lasts {PERIOD_S:g} s (paper: 24 h), "
-            "at whose end the leader resigns and hands over. Who led from when to when is from each node's own "
-            "/v1/elections, who committed which model from the lineage.",
+            f"Five node processes train on {data} in back-to-back rounds. A period lasts {PERIOD_S:g} s (paper: 24 h), "
+            "after which the leader resigns and transfers leadership. Leadership times come from each node's own "
+            "/v1/elections, and the leader that committed each model comes from the lineage.",
         ],
         findings=[
-            f"{whole} periods, {whole} resignations{short}; each node led {_range(counts)} times, nobody more than "
-            f"{limit}; paper: {paper_results.PERIODS} resignations in seven days, by turns."
+            f"{whole} periods, {whole} resignations{short}; each node led {_range(counts)} times, none more than "
+            f"{limit}; paper: {paper_results.PERIODS} resignations in seven days, in rotation."
             if fair
             else f"NOT fair: a node led {most} of {len(turns)} times, more than {limit}.",
-            f"{sum(models[turn.term] for turn in turns)} global models were committed in them, by whoever led.",
+            f"{sum(models[turn.term] for turn in turns)} global models were committed during these periods.",
         ],
         reached=fair,
         settings={"data": data, "nodes": len(nodes), "periods": whole, "period_s": PERIOD_S},
@@ -126,7 +126,7 @@ def result_of(
         figures=[
             Spans(
                 name="rotation",
-                title=f"Who led when: {whole} periods of {PERIOD_S:g} s",
+                title=f"Leader over time: {whole} periods of {PERIOD_S:g} s",
                 x_label="seconds",
                 rows=list(nodes),
                 spans=[Span(turn.node, turn.begin - turns[0].begin, _end(turn) - turns[0].begin) for turn in turns],
@@ -171,6 +171,6 @@ def _table(turns: Sequence[Turn], counts: Mapping[NodeName, int], models: Mappin
 
     return ReportTable(
         f"{len(turns)} turns",
-        ("node", "turns", "which", "seconds", "share", "models"),
+        ("node", "turns", "turn numbers", "seconds", "share", "models"),
         [row(node) for node in counts],
     )

@@ -1,4 +1,4 @@
-"""Figures 5 and 6: loss and accuracy of the global model against Adam's learning rate."""
+"""Learning rate sweep (the paper's Figures 5 and 6): loss and accuracy of the global model with Adam."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -26,12 +26,12 @@ DIVERGED = "diverged"
 
 
 class Trial(Struct, frozen=True):
-    """The results of one learning rate.
+    """Results for one learning rate.
 
     Attributes:
-        models: the global models of all rounds, the fresh network first.
-        updates: the sites' updates of the last round, as far as they were seen.
-        diverged: whether the nodes reported that training diverged; ``models`` ends before that.
+        models: the global model of each round, starting with the untrained initial model.
+        updates: the sites' updates that were observed in the last round.
+        diverged: whether the nodes reported that training diverged. If so, ``models`` ends before that round.
     """
 
     rate: float
@@ -41,7 +41,7 @@ class Trial(Struct, frozen=True):
 
 
 def learning_rate(laboratory: ExperimentRunner, rounds: int) -> Result:
-    """Train a fresh network at each learning rate, each in a study of its own, on five nodes. Raises OperatorError."""
+    """Train from scratch on five nodes, with one study per learning rate. Raises OperatorError."""
     epochs = 1 if laboratory.is_mnist else DIGITS_EPOCHS
     plan = _plan(laboratory, rounds, Training(learning_rate=RATES[0], epochs=epochs, batch_size=BATCH_SIZE))
     trials = []
@@ -49,7 +49,7 @@ def learning_rate(laboratory: ExperimentRunner, rounds: int) -> Result:
         api = NodeApi(cluster.nodes[0].config.state)
         for number, rate in enumerate(RATES):
             laboratory.reporter.step(f"learning rate {rate:g}", number, len(RATES))
-            study = plan.study  # which begins by itself
+            study = plan.study  # the first study starts automatically
             if number:
                 training = msgspec.structs.replace(study.training, learning_rate=rate)
                 study = msgspec.structs.replace(study, name=f"rate-{rate:g}", training=training)
@@ -74,14 +74,14 @@ def _plan(laboratory: ExperimentRunner, rounds: int, training: Training) -> Clus
         data=laboratory.data,
         training=training,
         rounds=Rounds(last=rounds, quorum=NODES, interval_s=0.0),
-        # The experiment must show what a too high rate does, so the cluster must not go back to a better model.
+        # Disable rollback, so that the effect of too high a learning rate stays visible.
         aggregation=Aggregation(most_drop=1.0),
         delivery=Delivery(window_s=0.2),
     )
 
 
 def _watched(cluster: LocalCluster, study: StudyName, rate: float, rounds: int) -> Trial:
-    """Watch until the study is finished, or training diverges."""
+    """Wait until the study finishes or training diverges."""
     updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
 
     def trial() -> Trial | None:
@@ -101,12 +101,12 @@ def _watched(cluster: LocalCluster, study: StudyName, rate: float, rounds: int) 
     return until(trial, f"{rounds} rounds", WITHIN_S, LOOK_EVERY_S)
 
 
-# --- what it means (pure) ---------------------------------------------------------------------------------------------
+# --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
 def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bool) -> Result:
-    """Sum up the sweep."""
-    data = "MNIST" if is_mnist else "the embedded digits"
+    """Summarize the sweep."""
+    data = "MNIST" if is_mnist else "the bundled digits"
     sound = [trial for trial in trials if not trial.diverged]
     best = max(sound, key=lambda trial: trial.models[-1].accuracy)
     least = min(sound, key=lambda trial: trial.models[-1].loss)
@@ -115,18 +115,18 @@ def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bo
         name="learning-rate",
         title="Figures 5 and 6: loss and accuracy against the learning rate",
         method=[
-            f"For each learning rate five node processes train the same fresh network on {data}, in a study of its "
-            f"own, each node on its fifth of the training images, for {rounds} rounds of {epochs} "
-            f"epoch{'s' if epochs > 1 else ''}: Adam, batches of {BATCH_SIZE}, its moments new in each round. Figures "
-            "are those of the committed global model, and the mean of the five updates that it was made of. Each node "
-            "judges models on its own fifth of the held-out images.",
-            "Of the paper's Figures 5 and 6 only the axes are known here: there are no values of it to set beside.",
+            f"For each learning rate, five node processes train the same initial model on {data} in a separate "
+            f"study, each node on its fifth of the training images, for {rounds} rounds of {epochs} "
+            f"epoch{'s' if epochs > 1 else ''} (Adam with its state reset every round, batch size {BATCH_SIZE}). "
+            "Metrics are reported for the committed global model, and as the mean over its five updates. Each node "
+            "evaluates models on its own fifth of the held-out images.",
+            "Only the axes of the paper's Figures 5 and 6 are known here, so there are no values to compare with.",
         ],
         findings=[
             f"The best accuracy after {rounds} rounds is {best.models[-1].accuracy:.2%}, at learning rate "
-            f"{best.rate:g}; the least loss {least.models[-1].loss:.4f}, at {least.rate:g}.",
+            f"{best.rate:g}; the lowest loss is {least.models[-1].loss:.4f}, at {least.rate:g}.",
             f"At the ends of the sweep: {_outcome(trials[0])} at {trials[0].rate:g}, {_outcome(trials[-1])} at "
-            f"{trials[-1].rate:g}." + ("" if is_between else " NOT shown: a best rate between them."),
+            f"{trials[-1].rate:g}." + ("" if is_between else " NOT shown: an optimum between them."),
         ],
         reached=is_between,
         settings={
@@ -157,7 +157,7 @@ def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bo
 
 
 def _local(trial: Trial, what: Literal["accuracy", "loss"]) -> float | None:
-    """Return the sites' mean in the last round; None if no update was seen."""
+    """Return the mean of a metric over the last round's updates, or None if no update was observed."""
     values = [getattr(update, what) for update in trial.updates]
     return sum(values) / len(values) if values else None
 
@@ -199,7 +199,7 @@ def _chart(trials: Sequence[Trial], rounds: int, *, name: str, what: Literal["ac
     return Chart(
         name=name,
         title=f"Figure {5 if is_loss else 6}: {what} against the learning rate, {data}",
-        x_label="learning rate of Adam",
+        x_label="learning rate (Adam)",
         y_label="loss (mean cross entropy)" if is_loss else "accuracy, %",
         lines=[
             Line(f"global, round {rounds}", rates, of(rounds)),

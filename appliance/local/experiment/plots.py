@@ -1,4 +1,4 @@
-"""Draws figures as PNG and SVG files. Only this module uses matplotlib, which is an optional package."""
+"""Renders figures as PNG and SVG files. This is the only module that uses matplotlib, an optional dependency."""
 
 import importlib.util
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00")
-"""Okabe and Ito's colours, which colour-blind people can distinguish."""
+"""The colour-blind-safe palette of Okabe and Ito."""
 MARKERS = "osD^v"
 GREY = "#555555"
 STYLE: dict[Any, Any] = {"axes.axisbelow": True, "font.size": 10, "axes.spines.top": False, "axes.spines.right": False}
@@ -20,19 +20,19 @@ WIDTH, HEIGHT, DOTS_PER_INCH = 7.5, 4.5, 150
 
 
 def are_possible() -> bool:
-    """Tell whether matplotlib is installed."""
+    """Return whether matplotlib is installed."""
     return importlib.util.find_spec("matplotlib") is not None
 
 
 def draw_all(figures: Sequence[Figure], folder: Path) -> list[Path]:
-    """Draw each figure into a PNG and an SVG file with its name. Raises OSError."""
+    """Write each figure to a PNG and an SVG file named after it. Raises OSError."""
     return [file for figure in figures for file in _draw(figure, folder)]
 
 
 def _draw(figure: Figure, folder: Path) -> list[Path]:
-    # pyplot is not used, because it keeps a global state.
-    from matplotlib import rc_context  # noqa: PLC0415 - an extra, which may not be there
-    from matplotlib.figure import Figure as Canvas  # noqa: PLC0415 - the same
+    # Avoid pyplot, which keeps global state.
+    from matplotlib import rc_context  # noqa: PLC0415 - optional dependency
+    from matplotlib.figure import Figure as Canvas  # noqa: PLC0415 - optional dependency
 
     panels = len(figure.series) if isinstance(figure, Histogram) else 1
     with rc_context({**STYLE, "svg.hashsalt": figure.name}):
@@ -73,7 +73,7 @@ def _draw_chart(chart: Chart, axes: "Axes") -> None:
 
 
 def _draw_histogram(histogram: Histogram, panels: "Sequence[Axes]") -> None:
-    from matplotlib.ticker import MaxNLocator  # noqa: PLC0415 - an extra, which may not be there
+    from matplotlib.ticker import MaxNLocator  # noqa: PLC0415 - optional dependency
 
     for bins, axes, colour in zip(histogram.series, panels, COLOURS, strict=False):
         first, last = int(min(bins.values) / bins.step), int(max(bins.values) / bins.step) + 1

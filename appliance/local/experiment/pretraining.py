@@ -1,4 +1,4 @@
-"""Trains a first global model: the paper's had an accuracy of 91.03 % when its participants began to train."""
+"""Pretrains the initial global model. The paper's had 91.03 % accuracy before federated training began."""
 
 from pathlib import Path
 from threading import Event
@@ -14,20 +14,20 @@ MOST_PASSES = 100
 
 
 def starting_model(laboratory: ExperimentRunner, data: Data, training: Training) -> Path:
-    """Train a fresh network on one shard, one epoch after another, until the paper's initial accuracy is reached.
+    """Train a new network on one shard, epoch by epoch, until it reaches the paper's initial accuracy.
 
-    It is judged on all held-out images. A node alone would have only a few hundred.
-
-    Returns:
-        the model's file, safetensors.
+    It is evaluated on all held-out images, because a single node's share is only a few hundred.
 
     Args:
-        data: the shard. No participant may have the same one, so that no image is trained on twice.
+        data: the shard. It must differ from every participant's, so that their training data does not overlap.
+
+    Returns:
+        the path of the model, a safetensors file.
 
     Raises:
-        OperatorError: the accuracy is not reached.
+        OperatorError: the accuracy was not reached.
     """
-    # Imported here, because PyTorch takes seconds to import, and other commands don't need it.
+    # Imported lazily: PyTorch takes seconds to import, and other commands don't need it.
     from appliance.trainer import datasets  # noqa: PLC0415
     from appliance.trainer.image_tasks import AnnTask  # noqa: PLC0415
     from appliance.trainer.shards import Shard  # noqa: PLC0415
@@ -40,10 +40,10 @@ def starting_model(laboratory: ExperimentRunner, data: Data, training: Training)
     model = trainer.initial_model()
     for number in range(1, MOST_PASSES + 1):
         trained = trainer.train(model, round=number, stop=Event())
-        assert trained is not None  # noqa: S101 - nothing stops it
+        assert trained is not None  # noqa: S101 - the stop event is never set
         model = trained.weights
         if trainer.evaluate(model).accuracy >= INITIAL_ACCURACY:
             file = laboratory.folder / f"start-{training.seed}.safetensors"
             file.write_bytes(model)
             return file
-    raise OperatorError(f"no starting model of {INITIAL_ACCURACY:.2%} after {MOST_PASSES} passes")
+    raise OperatorError(f"pretraining did not reach {INITIAL_ACCURACY:.2%} accuracy in {MOST_PASSES} epochs")

@@ -1,4 +1,4 @@
-"""Writes a result as JSON, CSV, a report in Markdown and plots, and shows it on a terminal."""
+"""Writes an experiment's result as JSON, CSV, a Markdown report and plots, and prints it."""
 
 import csv
 import io
@@ -17,22 +17,22 @@ from appliance.common.errors import OperatorError
 from appliance.local.experiment import plots
 from appliance.local.experiment.result import Cell, ReportTable, Result
 
-NO_PLOTS = "No plots: matplotlib is not installed. To have them: pip install matplotlib"
+NO_PLOTS = "No plots: matplotlib is not installed. To get them: pip install matplotlib"
 
 
 def prepare(folder: Path) -> None:
-    """Make the folder for the results, before the experiment runs. Raises OperatorError."""
+    """Create the output directory before the experiment runs. Raises OperatorError."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"{folder}: can't be made ({error.strerror}); choose another folder with --out") from None
+        raise OperatorError(f"{folder}: can't be created ({error.strerror}); choose another with --out") from None
 
 
 def write(result: Result, folder: Path, circumstances: Mapping[str, Cell], now: datetime) -> list[Path]:
-    """Write all files of a result; return their paths. Replaces earlier files of this experiment.
+    """Write all result files and return their paths. Overwrites earlier files of the same experiment.
 
     Args:
-        circumstances: facts about the machine and the program.
+        environment: information about the machine and the software.
 
     Raises:
         OperatorError: the files can't be written.
@@ -53,7 +53,7 @@ def write(result: Result, folder: Path, circumstances: Mapping[str, Cell], now: 
 
 
 def show(result: Result, files: list[Path], console: Console) -> None:
-    """Print tables, findings and the files' paths."""
+    """Print the tables, the findings and the output file names."""
     for table in result.tables:
         shown = Table(box=SIMPLE_HEAD, title=table.title, title_justify="left", padding=(0, 1, 0, 0))
         for place, heading in enumerate(table.headings):
@@ -71,11 +71,11 @@ def show(result: Result, files: list[Path], console: Console) -> None:
     console.print(f"\nIn {files[0].parent}: {names}", highlight=False, markup=False)
 
 
-# --- contents (pure) --------------------------------------------------------------------------------------------------
+# --- formatting (no I/O) ----------------------------------------------------------------------------------------------
 
 
 def encoded(result: Result, circumstances: Mapping[str, Cell], now: datetime) -> str:
-    """Return the JSON text: findings, method, settings and all measurements."""
+    """Return the findings, settings, tables and all measurements as JSON."""
     content = {
         "experiment": result.name,
         "at": _time(now),
@@ -99,17 +99,17 @@ def comma_separated(result: Result) -> str:
 
 
 def markdown(result: Result, circumstances: Mapping[str, Cell], now: datetime, plot_names: list[str]) -> str:
-    """Return the report, with links to the plots in the same folder."""
+    """Return the Markdown report, which links to plots in the same directory."""
     parts = [f"# {result.title}", "\n".join(f"- {finding}" for finding in result.findings)]
     parts += [_markdown_table(table) for table in result.tables]
     parts += [f"![{Path(name).stem}]({name})" for name in plot_names if name.endswith(".png")]
     if not plot_names:
         parts.append(NO_PLOTS + ".")
-    parts += ["## How it was measured", *result.method]
+    parts += ["## Method", *result.method]
     facts = [f"{_words(key)} {value}" for key, value in circumstances.items()]
     settings = [f"{_words(key)} {value}" for key, value in result.settings.items()]
     parts.append(f"Run by p2pfl-node, {_time(now)}: {', '.join(facts)}. Settings: {', '.join(settings)}.")
-    parts.append(f"All that was measured is in `{result.name}.csv` and `{result.name}.json`.")
+    parts.append(f"All measurements are in `{result.name}.csv` and `{result.name}.json`.")
     return "\n\n".join(parts) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""The result of an experiment: measurements, sentences, tables and figures. Only values, no behaviour."""
+"""Data types for an experiment's result: measurements, findings, tables and figures."""
 
 from collections.abc import Mapping, Sequence
 
@@ -6,11 +6,11 @@ from msgspec import Struct
 
 Cell = str | int | float | None
 _Values = Sequence[float | None]
-"""None where a measurement is missing: the line has a gap there."""
+"""None marks a missing measurement, which is drawn as a gap."""
 
 
 class ReportTable(Struct, frozen=True):
-    """A table for people: the first column is text, all others are aligned right."""
+    """A table for display. The first column is left-aligned, all others are right-aligned."""
 
     title: str
     headings: tuple[str, ...]
@@ -18,7 +18,7 @@ class ReportTable(Struct, frozen=True):
 
 
 class Line(Struct, frozen=True):
-    """A series of points in a chart, with or without a line between them."""
+    """A series of points in a chart, connected by a line if ``joined``."""
 
     label: str
     x: Sequence[float]
@@ -27,7 +27,7 @@ class Line(Struct, frozen=True):
 
 
 class Chart(Struct, frozen=True, kw_only=True):
-    """Lines over an axis, with the paper's values as dotted horizontal lines."""
+    """A line chart, with the paper's values as horizontal reference lines."""
 
     name: str
     title: str
@@ -40,7 +40,7 @@ class Chart(Struct, frozen=True, kw_only=True):
 
 
 class Bins(Struct, frozen=True):
-    """Values for a histogram, with the width of its bins."""
+    """Values for a histogram. ``step`` is the bin width."""
 
     label: str
     values: Sequence[float]
@@ -66,7 +66,7 @@ class Span(Struct, frozen=True):
 
 
 class Spans(Struct, frozen=True, kw_only=True):
-    """Bars on a common time axis, a row for each node, the first on top."""
+    """A Gantt chart with one row per node, the first on top."""
 
     name: str
     title: str
@@ -79,14 +79,14 @@ Figure = Chart | Histogram | Spans
 
 
 class Result(Struct, frozen=True, kw_only=True):
-    """One experiment's outcome.
+    """The outcome of one experiment.
 
     Attributes:
-        name: the experiment's, and its files'.
-        method: how the experiment was done, in paragraphs.
-        findings: sentences that compare the results with the paper's; the first is the most important.
-        reached: whether the experiment has shown what it is for.
-        settings: everything that is needed to repeat it.
+        name: the experiment's name, also used for its files.
+        method: paragraphs that describe the method.
+        findings: sentences that compare the results with the paper's, the most important first.
+        reached: whether the experiment met its success criterion.
+        settings: the parameters needed to reproduce it.
         rows: the measurements, for the CSV file; all rows have the same keys.
     """
 

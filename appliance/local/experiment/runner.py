@@ -1,4 +1,4 @@
-"""Clusters of real node processes on this machine for experiments. They always end with the experiment."""
+"""Runs temporary clusters of local node processes for experiments, and reports their progress."""
 
 import contextlib
 import tempfile
@@ -19,14 +19,11 @@ from appliance.local.cluster import LocalCluster, free_base_port
 from appliance.local.cluster_checks import statuses, until
 from appliance.trainer import datasets
 
-# The progress of an experiment: plain lines, and on a terminal a progress bar below them.
-
-
 BAR_WIDTH = 20
 
 
 class Reporter:
-    """Shows events and progress on a console; a context manager. Uses colours and a bar only on a terminal."""
+    """Context manager that prints events and progress. Uses colours and a progress bar only on a terminal."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -53,12 +50,12 @@ class Reporter:
         self._progress.stop()
 
     def say(self, text: str) -> None:
-        """Print an event with its time."""
+        """Print an event with the elapsed time."""
         line = f"{time.monotonic() - self._started:6.1f} s  {text}"
         self._console.print(line, highlight=False, markup=False, soft_wrap=True)
 
     def step(self, what: str, done: int, total: int) -> None:
-        """Show the current step, and how many of all steps are done."""
+        """Update the progress bar."""
         self._progress.update(self._task, description=what, completed=done, total=total)
 
 
@@ -69,11 +66,11 @@ NEVER_S = 86_400.0
 
 
 class ExperimentRunner:
-    """Makes clusters in a temporary folder.
+    """Creates and runs clusters in a temporary directory.
 
     Attributes:
         data: the source and path of the images.
-        reporter: shows the progress.
+        reporter: the progress output.
 
     Raises OperatorError if the data is missing.
     """
@@ -88,23 +85,23 @@ class ExperimentRunner:
     @classmethod
     @contextlib.contextmanager
     def opened(cls, data: Data, reporter: Reporter) -> Iterator["ExperimentRunner"]:
-        """Yield a laboratory; its folder is removed at the end."""
+        """Yield a runner whose temporary directory is removed on exit."""
         with tempfile.TemporaryDirectory(prefix="p2pfl-experiment-", ignore_cleanup_errors=True) as folder:
             yield cls(data, reporter, Path(folder))
 
     @property
     def is_mnist(self) -> bool:
-        """Tell whether the paper's data is used."""
+        """Whether the data is MNIST, as in the paper."""
         return self.data.source == "mnist"
 
     def shards(self, *, first: int, of: int, seed: int) -> Data:
-        """Return data settings with which node i gets shard ``first`` + i."""
+        """Return data settings that assign shard ``first`` + i to node i."""
         return msgspec.structs.replace(self.data, shard=first, shards=of, seed=seed)
 
     def flat_out(self, digits_epochs: int = 30) -> ClusterPlan:
-        """Return a plan of five nodes that train without pauses between rounds, with the default consensus settings.
+        """Return a plan for five nodes that train in back-to-back rounds, with default consensus settings.
 
-        The digits are few. Many epochs make a round so long that a leader is often killed in the middle of it.
+        The digits dataset is small. Many epochs make a round long enough that a kill often lands in the middle of it.
         """
         return ClusterPlan(
             nodes=NODES,
@@ -115,31 +112,31 @@ class ExperimentRunner:
         )
 
     def new_cluster(self, plan: ClusterPlan) -> list[Path]:
-        """Make a cluster on free ports; return its nodes' configuration files."""
+        """Create a cluster on free ports, and return its nodes' configuration files."""
         self._made += 1
         plan = msgspec.structs.replace(plan, base_port=free_base_port(plan.nodes), name="experiment")
         return create_cluster(self.folder / f"cluster{self._made}", plan)
 
     @contextlib.contextmanager
     def running(self, files: list[Path]) -> Iterator[LocalCluster]:
-        """Run the nodes of these files; yield once all answer. If the experiment fails, show the end of all logs.
+        """Start the nodes and yield once all respond. If the experiment fails, print the tail of each node's log.
 
         Raises:
-            OperatorError: a node does not start; with the end of its log.
+            OperatorError: a node failed to start. The message includes its last log line.
         """
         with LocalCluster.running(files) as cluster:
-            until(lambda: _all_answer(cluster), "all nodes to answer", START_WITHIN_S)
+            until(lambda: _all_answer(cluster), "all nodes to respond", START_WITHIN_S)
             try:
                 yield cluster
             except OperatorError:
                 for node in cluster.nodes:
                     if lines := node.last_lines(LOG_LINES_ON_FAILURE):
-                        self.reporter.say(f"the last lines of {node.name}:\n{lines}")
+                        self.reporter.say(f"last log lines of {node.name}:\n{lines}")
                 raise
 
 
 def _all_answer(cluster: LocalCluster) -> bool:
     for node in cluster.nodes:
         if not node.is_running:
-            raise OperatorError(f"{node.name} does not start: {node.last_lines(1).removeprefix('Error: ')}")
+            raise OperatorError(f"{node.name} failed to start: {node.last_lines(1).removeprefix('Error: ')}")
     return len(statuses(cluster.nodes)) == len(cluster.nodes)

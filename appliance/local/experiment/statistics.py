@@ -1,4 +1,4 @@
-"""Statistics of repeated measurements. Pure."""
+"""Summary statistics of repeated measurements."""
 
 import math
 import statistics
@@ -11,10 +11,11 @@ BAR = 50
 
 
 class Spread(Struct, frozen=True):
-    """Mean and spread of repeated measurements.
+    """Mean, standard deviation and range of repeated measurements.
 
     Attributes:
-        deviation: the sample's standard deviation (divided by n - 1); 0 for a single value.
+        deviation: the sample standard deviation (n - 1 in the denominator), or 0 for a single value.
+        least, most: the minimum and the maximum.
     """
 
     count: int
@@ -25,13 +26,13 @@ class Spread(Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> "Spread":
-        """Return the spread of at least one value."""
+        """Summarize one or more values."""
         deviation = statistics.stdev(values) if len(values) > 1 else 0.0
         return cls(len(values), statistics.fmean(values), deviation, min(values), max(values))
 
 
 class Durations(Struct, frozen=True):
-    """Statistics of durations, in seconds. Quantiles are by nearest rank, so each is a measured duration."""
+    """Minimum (``least``), quantiles and maximum (``worst``) of durations in seconds. p90 and p99 are nearest-rank."""
 
     least: float
     median: float
@@ -41,7 +42,7 @@ class Durations(Struct, frozen=True):
 
     @classmethod
     def of(cls, seconds: Sequence[float]) -> "Durations":
-        """Return the statistics of at least one duration, rounded to hundredths of a second."""
+        """Summarize one or more durations, rounded to 0.01 s."""
         ordered = sorted(seconds)
 
         def rank(share: float) -> float:
@@ -53,7 +54,7 @@ class Durations(Struct, frozen=True):
 
 
 def bars(seconds: Sequence[float], step: float) -> list[str]:
-    """Return a histogram as text: a line for each bin, from the first to the last that isn't empty."""
+    """Return a text histogram with one line per bin, from the first to the last non-empty bin."""
     counts = Counter(int(second / step) for second in seconds)
     scale = min(1.0, BAR / max(counts.values()))
 

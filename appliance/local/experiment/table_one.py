@@ -1,4 +1,4 @@
-"""Table I: five participants train from one global model, and the aggregate of their updates is better than each."""
+"""The paper's Table I: five participants train from one global model, and the aggregate outperforms each of them."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,15 +20,15 @@ from appliance.operator.views import LineageEntry, UpdateView
 
 WITHIN_S = 300.0
 COMPARABLE = (0.94, 0.95)
-"""The gain is compared with the paper's only for local accuracies in this range: worse local models gain more."""
+"""Range of local accuracies in which the gain is comparable with the paper's. Weaker local models gain more."""
 
 
 class Settings(Struct, frozen=True):
-    """The training of the participants, and of the model that they start from.
+    """Hyperparameters for the participants and for pretraining the initial model.
 
     Attributes:
-        shards: how many equal parts the training images are cut into; each participant has one part.
-        start_shards: the same for the starting model, which is trained on the last part.
+        shards: the number of equal shards of the training images. Each participant gets one.
+        start_shards: the number of shards for pretraining, which uses the last one.
     """
 
     shards: int
@@ -37,7 +37,7 @@ class Settings(Struct, frozen=True):
     start_training: Training
 
 
-# Chosen from some twenty settings, with other seeds (100 to 102) than the reported ones.
+# Selected from about twenty configurations, on different seeds (100 to 102) from the reported ones.
 MNIST = Settings(
     shards=6,
     training=Training(epochs=3, batch_size=64, learning_rate=1.5e-3),
@@ -53,7 +53,7 @@ DIGITS = Settings(
 
 
 class Run(Struct, frozen=True):
-    """The results of one seed: the starting model, each participant's update, and the aggregated model."""
+    """Results for one seed: the initial model, each participant's update, and the aggregated model."""
 
     seed: int
     start: LineageEntry
@@ -77,16 +77,16 @@ class Run(Struct, frozen=True):
 
 
 def table_one(laboratory: ExperimentRunner, seeds: int) -> Result:
-    """Run the experiment once for each seed from 0. Raises OperatorError."""
+    """Run the experiment for seeds 0 to ``seeds`` - 1. Raises OperatorError."""
     settings = MNIST if laboratory.is_mnist else DIGITS
     runs = []
     for seed in range(seeds):
-        laboratory.reporter.step(f"seed {seed}: a starting model", seed, seeds)
+        laboratory.reporter.step(f"seed {seed}: pretraining", seed, seeds)
         start = _start(laboratory, settings, seed)
         laboratory.reporter.step(f"seed {seed}: five participants", seed, seeds)
         run = _run(laboratory, settings, seed, start)
         laboratory.reporter.say(
-            f"seed {seed}: start {run.start.accuracy:.2%}, participants {run.accuracy:.2%}, "
+            f"seed {seed}: initial {run.start.accuracy:.2%}, participants {run.accuracy:.2%}, "
             f"aggregated {run.aggregated.accuracy:.2%}"
         )
         runs.append(run)
@@ -109,28 +109,28 @@ def _run(laboratory: ExperimentRunner, settings: Settings, seed: int, start: Pat
     )
     with laboratory.running(laboratory.new_cluster(plan)) as cluster:
         updates = until(lambda: _updates(cluster), "all updates", WITHIN_S)
-        begun, aggregated = until(lambda: _judged(cluster), "the aggregated model to be judged", WITHIN_S)
+        begun, aggregated = until(lambda: _judged(cluster), "the aggregated model to be evaluated", WITHIN_S)
     return Run(seed, begun, updates, aggregated)
 
 
 def _judged(cluster: LocalCluster) -> list[LineageEntry] | None:
-    """Return the starting model and the aggregated one once the sites have judged both."""
+    """Return the initial and the aggregated model once the sites have evaluated both."""
     models = cluster.nodes[0].lineage()
     return models if len(models) == 2 and models[1].metrics is not None else None
 
 
 def _updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None:
-    """Return every participant's update, once all are finished."""
+    """Return every participant's update once all have finished training."""
     seen = statuses(cluster.nodes)
     updates = {status.node: status.update for status in seen if status.update is not None and status.update.round == 1}
     return updates if len(updates) == NODES else None
 
 
-# --- what it means (pure) ---------------------------------------------------------------------------------------------
+# --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
 def result_of(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Result:
-    """Return the result of all seeds."""
+    """Summarize the runs of all seeds."""
     accuracy, gain = Spread.of([run.aggregated.accuracy for run in runs]), Spread.of([run.gain for run in runs])
     local = Spread.of([run.accuracy for run in runs])
     return Result(
@@ -158,7 +158,7 @@ def result_of(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Res
 
 
 def _as_the_paper(accuracy: Spread, local: Spread, gain: Spread) -> bool:
-    """Tell whether all of the paper's values are reached, with the paper's rounding."""
+    """Return whether the results match or exceed the paper's, at the paper's precision."""
     aims = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
         paper_results.GAIN, 4
     )
@@ -168,22 +168,22 @@ def _as_the_paper(accuracy: Spread, local: Spread, gain: Spread) -> bool:
 def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[str]:
     training, start = settings.training, settings.start_training
     images = next(iter(runs[0].updates.values())).samples
-    what = "MNIST" if is_mnist else "the embedded digits, not MNIST: compare the shape, not the figures"
+    what = "MNIST" if is_mnist else "the bundled digits, not MNIST: compare the trend, not the values"
     return [
-        f"Data: {what}. Split, initial weights and order of the images depend on the seed (0 to {len(runs) - 1}). Each "
-        f"node judges models on its own part, one of {settings.shards}, of the {'10,000' if is_mnist else '360'} "
+        f"Data: {what}. The split, initial weights and image order depend on the seed (0 to {len(runs) - 1}). Each "
+        f"node evaluates models on its own shard, one of {settings.shards}, of the {'10,000' if is_mnist else '360'} "
         "held-out images.",
-        f"The starting model: a fresh network is trained by itself on the last of {settings.start_shards} equal parts "
-        f"of the training images (Adam, learning rate {start.learning_rate:g}, batches of {start.batch_size}), a round "
-        f"a pass, until it passes {paper_results.INITIAL_ACCURACY:.2%}. It becomes version 0 of the cluster "
-        "(initial).",
-        f"Then one round of {NODES} node processes: each trains on {images:,} images of its own, none of them the "
-        f"starting model's, for {training.epochs} epochs (Adam, learning rate {training.learning_rate:g}, batches of "
-        f"{training.batch_size}); the leader averages the five updates (FedAvg).",
-        "The paper does not say how many images and epochs and which batches it used, nor over what its losses are "
-        "summed: they can't be compared with ours, mean cross entropy. "
+        f"Initial model: a new network is pretrained on the last of {settings.start_shards} equal shards of the "
+        f"training images (Adam, learning rate {start.learning_rate:g}, batch size {start.batch_size}), one epoch at "
+        f"a time, until it reaches {paper_results.INITIAL_ACCURACY:.2%}. It becomes version 0 of the study (key "
+        "initial).",
+        f"Then {NODES} node processes run one round: each trains on its own {images:,} images, disjoint from the "
+        f"pretraining data, for {training.epochs} epochs (Adam, learning rate {training.learning_rate:g}, batch size "
+        f"{training.batch_size}), and the leader averages the five updates (FedAvg).",
+        "The paper does not state its number of images, epochs or batch size, nor how its losses are summed, so they "
+        "can't be compared with ours, which are mean cross entropy. "
         + (
-            "Our settings were chosen on other seeds (100 to 102) than those reported, by the same images."
+            "Our hyperparameters were selected on different seeds (100 to 102), using the same images."
             if is_mnist
             else ""
         ),
@@ -193,16 +193,17 @@ def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[
 def _findings(accuracy: Spread, local: Spread, gain: Spread, *, is_mnist: bool) -> list[str]:
     seeds = f"mean of {accuracy.count} seed{'s' if accuracy.count > 1 else ''}"
     findings = [
-        f"The aggregated model has {accuracy.mean:.2%} ({seeds}, from {accuracy.least:.2%} to {accuracy.most:.2%}); "
+        f"The aggregated model reaches {accuracy.mean:.2%} ({seeds}, from {accuracy.least:.2%} to "
+        f"{accuracy.most:.2%}); "
         f"paper: {paper_results.AGGREGATED_ACCURACY:.2%}.",
-        f"That is {_points(gain.mean)} points more than its participants have in the mean ({local.mean:.2%}); paper: "
+        f"That is {_points(gain.mean)} points above the participants' mean ({local.mean:.2%}); paper: "
         f"{_points(paper_results.GAIN)} points, at {paper_results.PARTICIPANTS_MEAN:.2%}.",
     ]
     if not is_mnist:
-        return [*findings, "These are the embedded digits, not MNIST: compare the shape, not the figures."]
+        return [*findings, "These are the bundled digits, not MNIST: compare the trend, not the values."]
     reached = _as_the_paper(accuracy, local, gain)
     aim = f"at least the paper's accuracy and gain, with local models of {COMPARABLE[0]:.0%} to {COMPARABLE[1]:.0%}"
-    return [*findings, f"The aim, {aim}, is {'' if reached else 'NOT '}reached."]
+    return [*findings, f"The target, {aim}, is {'' if reached else 'NOT '}reached."]
 
 
 def _rows(run: Run) -> list[dict[str, str | int | float | None]]:
@@ -266,7 +267,7 @@ def _table(runs: Sequence[Run]) -> ReportTable:
 
 
 def _points(share: float) -> str:
-    """Return a difference of accuracies in percentage points."""
+    """Format an accuracy difference in percentage points."""
     return f"{100 * share:.2f}"
 
 
@@ -280,7 +281,7 @@ def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
     }
     return Chart(
         name="table1",
-        title=f"Table I on {'MNIST' if is_mnist else 'the embedded digits'}",
+        title=f"Table I on {'MNIST' if is_mnist else 'the bundled digits'}",
         x_label="seed",
         y_label="accuracy on held-out images, %",
         lines=[

@@ -1,4 +1,4 @@
-"""Table II: each node's role at the start, and at an election, a resignation and a re-election."""
+"""The paper's Table II: each node's role at startup and during an election, a resignation and a re-election."""
 
 import time
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ STEPS = 3
 
 
 class TableRow(Struct, frozen=True):
-    """A row of the table: an event, and the paper's step that it belongs to."""
+    """An event, with the name of the step in the paper's table that it belongs to."""
 
     name: str
     row: Row
@@ -29,36 +29,36 @@ class TableRow(Struct, frozen=True):
 def table_two(laboratory: ExperimentRunner) -> Result:
     """Start a cluster, ask its leader to resign, and record all nodes' roles. Raises OperatorError."""
     reporter = laboratory.reporter
-    reporter.step("five nodes start", 0, STEPS)
+    reporter.step("starting five nodes", 0, STEPS)
     files, started_at = laboratory.new_cluster(laboratory.flat_out()), time.time()
     with laboratory.running(files) as cluster:
         timeline = Timeline([node.name for node in cluster.nodes], started_at)
-        first = until(lambda: leader_of_all(cluster), "a leader whom all follow")
+        first = until(lambda: leader_of_all(cluster), "all nodes to agree on a leader")
         reporter.say(f"{first.name} is elected")
-        reporter.step("rounds are committed", 1, STEPS)
+        reporter.step("waiting for a committed round", 1, STEPS)
         until(lambda: leader_of_all(cluster, version=1), "a committed round")
         NodeApi(first.config.state).resign()
         reporter.say(f"{first.name} is asked to resign")
-        reporter.step("another node is elected", 2, STEPS)
+        reporter.step("electing a new leader", 2, STEPS)
 
         def successor() -> NodeProcess | None:
             leader = leader_of_all(cluster)
             return leader if leader is not first else None
 
-        second = until(successor, "another leader whom all follow")
+        second = until(successor, "all nodes to agree on a new leader")
         reporter.say(f"{second.name} is elected")
         for node in cluster.nodes:
             timeline.add_elections(node.name, elections(node))
     return result_of(timeline.rows(), data=laboratory.data.source)
 
 
-# --- what it means (pure) ---------------------------------------------------------------------------------------------
+# --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
 def steps_of(rows: Sequence[Row]) -> list[TableRow]:
-    """Return the rows, each with the paper's step that it belongs to."""
+    """Label each row with its step in the paper's table."""
     steps = [TableRow(START, rows[0])]
-    elected = False  # and everybody follows
+    elected = False  # True once there has been a leader and no candidate
     for before, after in pairwise(rows):
         changed = next((node for node in after.states if before.states[node] != after.states[node]), None)
         resigned = changed is not None and before.states[changed] == LEADER
@@ -69,7 +69,7 @@ def steps_of(rows: Sequence[Row]) -> list[TableRow]:
 
 
 def result_of(rows: Sequence[Row], *, data: str) -> Result:
-    """Return the result from the nodes' reports."""
+    """Summarize the timeline of role changes."""
     steps = steps_of(rows)
     leaders = _leaders(rows)
     last = list(rows[-1].states.values())
@@ -80,11 +80,11 @@ def result_of(rows: Sequence[Row], *, data: str) -> Result:
         title="Table II: follower, candidate, leader",
         method=[
             f"{len(nodes)} node processes start and train. When all follow one leader and a round is committed, the "
-            "leader is asked to resign (p2pfl-node resign), as it does at the end of its period. What each node was "
-            "when is from its own /v1/elections.",
-            "Who would stand asks the others first whether they would vote for it (pre-vote), so mostly only one "
-            "stands. A leader that resigns hands over to another node, which stands at once. The old one hears of the "
-            "new term a moment later, and until then says L, of the term before: no term has two leaders.",
+            "leader is asked to resign (p2pfl-node resign), as it does at the end of its period. Each node's roles "
+            "come from its own /v1/elections.",
+            "A node runs a pre-vote before it campaigns, so there is usually only one candidate. A resigning leader "
+            "transfers leadership to another node, which campaigns immediately. The old leader learns of the new term "
+            "a moment later, and until then still reports L for the previous term: no term has two leaders.",
         ],
         findings=_findings(steps, leaders, reached=reached),
         reached=reached,

@@ -1,1 +1,1 @@
-"""Five banks and their payments: no bank has seen every kind of fraud, and together they find all of them."""
+"""Fraud detection demo on non-IID data: no bank has seen every fraud type, but the global model detects them all."""

@@ -1,8 +1,8 @@
-"""Artificial payments of five banks, with four kinds of fraud, of which each bank has only seen some.
+"""Synthetic payments of five banks, with four fraud types. Each bank's training data has only some of the types.
 
-Fraud differs from honest payments in two columns together, never in one: honest customers also fly far, but not within
-an hour. A tenth of all fraud was never noticed, so it is labelled as honest, in training and in tests: a model that
-finds all fraud reaches an F1 of 0.947.
+Fraud differs from legitimate payments only in combinations of features, never in a single one: legitimate customers
+also travel far, but not within an hour. A tenth of all fraud is labelled as legitimate (label noise), in both the
+training and the validation set, so a model that detects all fraud reaches an F1 of 0.947.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,16 +16,16 @@ from numpy.typing import NDArray
 
 BANKS = 5
 PAYMENTS = 100_000
-"""How many payments each bank has to train on."""
+"""Training set size per bank."""
 TESTED = 20_000
-"""How many payments each bank holds out. They have all kinds of fraud."""
+"""Validation set size per bank. The validation set has every fraud type."""
 SEEDS = (11, 12, 13, 14, 15)
 """Results are medians over these seeds, which were chosen before any model was trained."""
 UNNOTICED = 0.1
 NEVER_SEEN = ((0,), (1,), (2,), (3,), (0, 2))
-"""The kinds of fraud that each bank's training data lacks, as indices into ``KINDS``."""
+"""The fraud types missing from each bank's training data, as indices into ``FRAUD_TYPES``."""
 LEAST_SHARE, MOST_SHARE = 0.001, 0.005
-"""The limits for the share of each kind of fraud in all payments. Each bank has its own shares."""
+"""Bounds for the fraction of payments that have a given fraud type. The fractions differ between banks."""
 
 Columns = dict[str, NDArray[np.float64]]
 COUNTRIES = ("ch", "de", "fr", "it", "at", "es", "uk", "us")
@@ -33,21 +33,21 @@ SHOPS = ("food", "fuel", "travel", "clothes", "electronics", "games", "rent", "c
 
 
 def _distance(random: np.random.Generator, payments: Columns) -> None:
-    """Two payments at places so far apart that no aeroplane is fast enough."""
+    """Two payments too far apart for the time between them, even by plane."""
     count = len(payments["amount"])
     payments["hours_since_last"] = random.uniform(0.1, 2.0, count)
     payments["km_from_last"] = random.uniform(3000, 12_000, count)
 
 
 def _new_account(random: np.random.Generator, payments: Columns) -> None:
-    """A large amount from an account that was opened some days ago."""
+    """A large amount from an account that was opened a few days ago."""
     count = len(payments["amount"])
     payments["account_days"] = random.uniform(1, 20, count)
     payments["amount"] = random.uniform(3000, 9000, count)
 
 
 def _dormant(random: np.random.Generator, payments: Columns) -> None:
-    """A large amount from an account that nobody has used for months."""
+    """A large amount from an account that has been inactive for months."""
     count = len(payments["amount"])
     payments["hours_since_last"] = random.uniform(24 * 200, 24 * 700, count)
     payments["account_days"] = random.uniform(900, 6000, count)
@@ -75,10 +75,10 @@ class Payments:
     """Payments of one bank.
 
     Attributes:
-        columns: the columns of numbers, by name.
-        texts: the columns of texts, by name.
-        kind: the kind of fraud, from 0; -1 for honest payments. Training never sees this.
-        noticed: the label.
+        columns: the numeric columns, by name.
+        categorical: the categorical columns, by name.
+        fraud_type: an index into ``FRAUD_TYPES``, or -1 for legitimate payments. Not visible to training.
+        label: whether the payment is labelled as fraud.
     """
 
     columns: Columns
@@ -94,13 +94,13 @@ class Payments:
 
 
 def payments(bank: int, seed: int, *, tested: bool) -> Payments:
-    """Return a bank's payments, always the same for the same seed.
+    """Generate a bank's payments, deterministically from the seed.
 
-    ``tested``: return the held-out payments, which have every kind of fraud.
+    With ``held_out``, generate the validation set, which has every fraud type.
     """
     random = np.random.default_rng((seed, bank, int(tested)))
     count = TESTED if tested else PAYMENTS
-    # A bank has the same shares in both of its files.
+    # A bank has the same fraud rates in its training and validation sets.
     shares = np.random.default_rng((seed, bank)).uniform(LEAST_SHARE, MOST_SHARE, len(KINDS))
     if not tested:
         shares[list(NEVER_SEEN[bank])] = 0.0
@@ -117,13 +117,13 @@ def payments(bank: int, seed: int, *, tested: bool) -> Payments:
 
 
 def _honest(random: np.random.Generator, count: int, bank: int) -> Columns:
-    """Return honest payments: some far away, some large, some after a long time, some on a busy day."""
+    """Generate legitimate payments, including distant ones, large ones, and ones after inactivity or on busy days."""
     usual = random.lognormal(0.3, 0.9, count)
     today = random.poisson(usual).astype(float) + 1
     hours = random.exponential(24 / usual)
     asleep = random.random(count) < 0.01
     hours[asleep] = random.uniform(24 * 150, 24 * 700, asleep.sum())
-    # Honest customers had enough time to travel.
+    # Legitimate customers had enough time to travel.
     travels = random.random(count) < 0.05
     distance = random.exponential(8.0, count)
     distance[travels] = random.uniform(100, 10_000, travels.sum())

@@ -1,4 +1,4 @@
-"""The fraud story: five banks learn together, two leaders die, and a table compares the models."""
+"""The fraud demo: five banks train a global model while two leaders are killed, then baselines are compared."""
 
 import contextlib
 import time
@@ -23,7 +23,7 @@ from appliance.operator.views import LineageEntry
 ROUNDS = 10
 KILLED_IN = (3, 7)
 PERFECT = 0.95
-"""The F1 of a model that finds all fraud, of which a tenth is labelled as honest."""
+"""F1 of a model that detects all fraud, given that a tenth of it is labelled as legitimate."""
 NUMBERS = (
     "amount",
     "account_days",
@@ -49,7 +49,7 @@ _Say = Callable[[str], None]
 
 
 def write_files(folder: Path, seed: int) -> list[Data]:
-    """Write each bank's payments; return the settings for the files."""
+    """Write each bank's training and validation files, and return their data settings."""
     folder.mkdir(parents=True, exist_ok=True)
     found = []
     for bank in range(BANKS):
@@ -61,7 +61,7 @@ def write_files(folder: Path, seed: int) -> list[Data]:
 
 
 def learn_together(folder: Path, banks: Sequence[Data], say: _Say) -> list[LineageEntry]:
-    """Run a node for each bank until all rounds are committed; kill the leader twice. Return the lineage."""
+    """Run one node per bank until all rounds are committed, killing the leader twice. Return the lineage."""
     plan = ClusterPlan(
         nodes=BANKS,
         base_port=free_base_port(BANKS),
@@ -75,10 +75,10 @@ def learn_together(folder: Path, banks: Sequence[Data], say: _Say) -> list[Linea
     )
     began = time.monotonic()
     with LocalCluster.running(create_cluster(folder, plan)) as cluster:
-        say(f"{BANKS} banks, a node each; none of them sends a payment to another")
+        say(f"{BANKS} banks with one node each; no payment data leaves a bank")
         for round_ in range(1, ROUNDS + 1):
-            # Version 1 has only the statistics of all banks' columns.
-            until(lambda: _has(cluster, round_), f"round {round_}")  # noqa: B023 - asked before the next round
+            # Version 1 comes from the statistics round, so training round n produces version n + 1.
+            until(lambda: _has(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
             model = _lineage(cluster)[round_ + 1]
             say(f"{time.monotonic() - began:5.1f} s  round {round_}: {model.updates} banks have trained")
             if round_ + 1 in KILLED_IN:
@@ -87,8 +87,8 @@ def learn_together(folder: Path, banks: Sequence[Data], say: _Say) -> list[Linea
                 say(f"         kill -9 {leader.name}, the leader, in round {round_ + 1}")
                 until(lambda: _has(cluster, round_ + 1), "the next leader's round")  # noqa: B023 - as above
                 leader.start()
-        until(lambda: _is_over(cluster), "the last model to be judged")
-        say(f"{time.monotonic() - began:5.1f} s  all banks have judged the last model")
+        until(lambda: _is_over(cluster), "the final model to be evaluated")
+        say(f"{time.monotonic() - began:5.1f} s  all banks have evaluated the final model")
         return _lineage(cluster)
 
 
@@ -109,7 +109,7 @@ def _is_over(cluster: LocalCluster) -> bool:
 
 
 def compare(folder: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
-    """Return the F1 that each bank reaches alone, and that of one model for all payments; same network and rounds."""
+    """Return the F1 of each bank's local-only model and of a centralized model, with the same network and rounds."""
     study = Study(name="fraud", task=TASK, training=TRAINING)
     simulation = Simulation(study, banks, folder)
     alone = [metrics.f1 or 0.0 for metrics in simulation.alone(ROUNDS)]
@@ -121,15 +121,15 @@ def compare(folder: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
 
 def table(alone: Sequence[float], together: float, pooled: float) -> Table:
     """Return the table that compares the models."""
-    found = Table(box=SIMPLE_HEAD, title="Found of all fraud, and right about it (F1)", title_justify="left")
-    found.add_column("who learned")
-    found.add_column("never saw")
+    found = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
+    found.add_column("training")
+    found.add_column("fraud types never seen")
     found.add_column("F1", justify="right")
     kinds = list(KINDS)
     for bank, f1 in enumerate(alone):
         found.add_row(f"bank {bank + 1} alone", ", ".join(kinds[kind] for kind in NEVER_SEEN[bank]), f"{f1:.3f}")
-    found.add_row("all banks together", "", f"{together:.3f}", style="bold")
-    found.add_row("all payments in one place", "which no bank may do", f"{pooled:.3f}")
-    found.caption = f"A tenth of all fraud was never noticed, so a model that finds all of it reaches about {PERFECT}."
+    found.add_row("all banks, federated", "", f"{together:.3f}", style="bold")
+    found.add_row("centralized", "(banks may not pool their data)", f"{pooled:.3f}")
+    found.caption = f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT}."
     found.caption_justify = "left"
     return found

@@ -1,4 +1,4 @@
-# What each means, and which are required: meta/argument_specs.yml, or ansible-doc --type role p2pfl_node
+# Documented, along with the required variables, in meta/argument_specs.yml: ansible-doc --type role p2pfl_node
 p2pfl_node_address: "{{ ansible_host | default(inventory_hostname) }}"
 p2pfl_node_join: false
 p2pfl_node_settings: {}

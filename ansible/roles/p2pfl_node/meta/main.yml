@@ -1,6 +1,6 @@
 galaxy_info:
   author: p2pfl-node
-  description: One node of a federated learning cluster that has no server to lose
+  description: A node of a peer-to-peer federated learning cluster without a central server
   license: Apache-2.0
   min_ansible_version: "2.16"
   platforms:

@@ -1,8 +1,8 @@
-- name: Check that no node is left out
+- name: Check that the play includes all nodes
   run_once: true
   ansible.builtin.assert:
     quiet: true
     that: ansible_play_hosts_all | sort == groups.p2pfl_node | sort
     fail_msg: >-
-      All nodes of the cluster or none: a node with older promises than the others could break what they have committed.
+      This playbook must run on all nodes: a node with older consensus state than the others could undo committed entries.
       Run it without --limit

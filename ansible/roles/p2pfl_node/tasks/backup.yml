@@ -1,15 +1,15 @@
-- name: Check that no node is left out
+- name: Check that the play includes all nodes
   ansible.builtin.import_tasks: all_or_none.yml
 
-- name: Check that this control machine has the nodes' authority
+- name: Check that the control machine has the cluster's CA
   ansible.builtin.import_tasks: authority.yml
 
-- name: Choose a folder
+- name: Choose the backup directory
   ansible.builtin.set_fact:
     p2pfl_node_backup: "{{ p2pfl_node_backups }}/{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"
   run_once: true
 
-- name: Make it, for nobody else to read
+- name: Create the private backup directory
   ansible.builtin.file:
     path: "{{ p2pfl_node_backup }}"
     state: directory
@@ -18,32 +18,32 @@
   become: false
   run_once: true
 
-- name: Ask who logs in
+- name: Get the login user
   ansible.builtin.command: id -un
   become: false
   changed_when: false
   register: p2pfl_node_user
 
-- name: Make a folder on the node that nobody else can look into
+- name: Create a private temporary directory on the node
   ansible.builtin.tempfile:
     state: directory
     prefix: p2pfl-node-backup-
   register: p2pfl_node_folder
 
-- name: Let who logs in fetch from it
+- name: Give the login user access to the temporary directory
   ansible.builtin.file:
     path: "{{ p2pfl_node_folder.path }}"
     owner: "{{ p2pfl_node_user.stdout }}"
     mode: "0700"
 
-- name: Copy while all stand still
+- name: Archive while all nodes are stopped
   block:
     - name: Stop the node
       ansible.builtin.systemd_service:
         name: p2pfl-node
         state: stopped
 
-    - name: Pack configuration, keys and state
+    - name: Archive configuration, keys and state
       community.general.archive:
         path:
           - /etc/p2pfl-node
@@ -57,26 +57,26 @@
         name: p2pfl-node
         state: started
 
-- name: Fetch it
+- name: Fetch the archive
   ansible.builtin.fetch:
     src: "{{ p2pfl_node_folder.path }}/node.tar.gz"
     dest: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
     flat: true
   become: false
 
-- name: Keep it from others on the control machine too
+- name: Restrict the fetched archive to its owner
   ansible.builtin.file:
     path: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
     mode: "0600"
   delegate_to: localhost
   become: false
 
-- name: Leave no copy behind
+- name: Delete the temporary directory
   ansible.builtin.file:
     path: "{{ p2pfl_node_folder.path }}"
     state: absent
 
-- name: Pack the authority too
+- name: Archive the CA
   community.general.archive:
     path: "{{ p2pfl_node_authority }}"
     dest: "{{ p2pfl_node_backup }}/authority.tar.gz"
@@ -85,10 +85,10 @@
   become: false
   run_once: true
 
-- name: Wait until the cluster is whole again
+- name: Wait until the cluster is healthy again
   ansible.builtin.import_tasks: healthy.yml
 
-- name: Say where it is
+- name: Report the backup location
   ansible.builtin.debug:
-    msg: "{{ p2pfl_node_backup }} holds all nodes and the authority, private keys among it"
+    msg: "{{ p2pfl_node_backup }} contains all nodes and the CA, including private keys"
   run_once: true

@@ -1,4 +1,4 @@
-- name: Make folders on the control machine, for nobody else to read
+- name: Create private directories on the control machine
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -10,7 +10,7 @@
   become: false
   run_once: true
 
-- name: Create the cluster's authority on the control machine
+- name: Create the cluster's CA on the control machine
   ansible.builtin.command:
     argv: ["{{ p2pfl_node_control_command }}", pki, create, "{{ p2pfl_node_cluster }}", "{{ p2pfl_node_authority }}"]
     creates: "{{ p2pfl_node_authority }}/ca.key"
@@ -18,8 +18,8 @@
   become: false
   run_once: true
 
-# Before the node's own certificate, so that no node has one without showing whose it is.
-- name: Bring the authority's certificate
+# Installed before the node's certificate, so that authority.yml can always tell which CA issued that.
+- name: Install the CA certificate
   ansible.builtin.copy:
     src: "{{ p2pfl_node_authority }}/ca.pem"
     dest: "{{ p2pfl_node_pki }}/ca.pem"
@@ -27,17 +27,17 @@
     group: p2pfl-node
     mode: "0644"
 
-- name: Have the node make its key, which never leaves it
+- name: Generate the private key and CSR on the node
   ansible.builtin.command:
     argv: [p2pfl-node, pki, csr, "{{ inventory_hostname }}", "{{ p2pfl_node_pki }}"]
     creates: "{{ p2pfl_node_pki }}/node.key"
 
-- name: Look for its certificate
+- name: Check for an existing node certificate
   ansible.builtin.stat:
     path: "{{ p2pfl_node_pki }}/node.pem"
   register: p2pfl_node_certificate
 
-- name: Issue its certificate
+- name: Issue the node certificate
   when: not p2pfl_node_certificate.stat.exists and not ansible_check_mode
   ansible.builtin.import_tasks: issue.yml
   vars:

@@ -1,4 +1,4 @@
-- name: Bring the first study
+- name: Copy the first study file
   ansible.builtin.copy:
     src: "{{ p2pfl_node_study }}"
     dest: "{{ p2pfl_node_first_study }}"
@@ -6,10 +6,10 @@
     group: root
     mode: "0644"
 
-- name: Find the protocol that the cluster was founded with
+- name: Determine the cluster's initial protocol version
   ansible.builtin.import_tasks: protocol.yml
 
-- name: Write node.toml, if the node would start with it, and can do the first study
+- name: Validate and write node.toml
   ansible.builtin.template:
     src: node.toml.j2
     dest: "{{ p2pfl_node_config }}"
@@ -27,11 +27,11 @@
   register: p2pfl_node_readable
   failed_when: false
 
-- name: Say so if it can't
+- name: Fail if the trainer can't read the data
   ansible.builtin.assert:
     quiet: true
     that: item.rc == 0
-    fail_msg: The user p2pfl-trainer can't read {{ item.item }}; give it that user as its owner, and mode 0600
+    fail_msg: The user p2pfl-trainer can't read {{ item.item }}; make that user its owner, with mode 0600
   loop: "{{ p2pfl_node_readable.results }}"
   loop_control:
     label: "{{ item.item }}"

@@ -1,5 +1,5 @@
-# Gives the running node the authority's list of revoked certificates.
-- name: Bring the list
+# Installs the CA's certificate revocation list (CRL) on the running node.
+- name: Copy the CRL
   ansible.builtin.copy:
     src: "{{ p2pfl_node_authority }}/revoked.pem"
     dest: "{{ p2pfl_node_pki }}/revoked.pem"
@@ -7,7 +7,7 @@
     group: p2pfl-node
     mode: "0644"
 
-- name: Put it in force, unless it is
+- name: Activate the CRL
   ansible.builtin.command:
     argv: [p2pfl-node, pki, distribute, "{{ p2pfl_node_pki }}/revoked.pem"]
   register: p2pfl_node_distributed

@@ -1,8 +1,8 @@
-- name: Finalize the upgrade, on one node for all
+- name: Finalize the upgrade from one node
   when: p2pfl_node_finalize | bool
   run_once: true
   block:
-    - name: Look at the protocol in use
+    - name: Get the current protocol version
       ansible.builtin.command: p2pfl-node status --json
       check_mode: false
       changed_when: false

@@ -1,10 +1,10 @@
-- name: Look at the rules that are there
+- name: List the existing firewall rules
   ansible.builtin.command: firewall-cmd --permanent --list-rich-rules
   check_mode: false
   changed_when: false
   register: p2pfl_node_rules_now
 
-- name: Let the members in, and nobody else
+- name: Allow connections from cluster members
   ansible.posix.firewalld:
     rich_rule: "{{ item }}"
     state: enabled
@@ -12,7 +12,7 @@
     immediate: true
   loop: "{{ p2pfl_node_rules }}"
 
-- name: Shut out who is no member any more
+- name: Remove the rules of former members
   ansible.posix.firewalld:
     rich_rule: "{{ item }}"
     state: disabled

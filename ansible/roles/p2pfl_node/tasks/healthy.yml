@@ -1,4 +1,4 @@
-# Waits until this node and each of its peers follows the leader, sees all others, and has no fault.
+# Waits until this node and each of its peers follows the leader, reaches all others, and has no fault.
 - name: Wait until the node is healthy
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
@@ -12,7 +12,7 @@
   retries: 60
   delay: 2
 
-- name: Wait until all others are
+- name: Wait until all peers are healthy
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
   changed_when: false

@@ -1,8 +1,8 @@
-- name: Look at what is installed
+- name: Gather package facts
   ansible.builtin.package_facts:
     manager: rpm
 
-- name: Install the node, with its trainer and, where SELinux is used, its policy
+- name: Install the node, its trainer and, if needed, its SELinux policy
   when: "'p2pfl-node' not in ansible_facts.packages"
   ansible.builtin.dnf:
     name: "p2pfl-node{{ '-' ~ p2pfl_node_version if p2pfl_node_version else '' }}"

@@ -1,10 +1,10 @@
-# Signs the request that lies on the node, and puts the certificate where p2pfl_node_certificate_path says.
-- name: Fetch the request
+# Signs the node's certificate signing request (CSR), and installs the certificate at p2pfl_node_certificate_path.
+- name: Fetch the CSR
   ansible.builtin.slurp:
     src: "{{ p2pfl_node_pki }}/node.csr"
   register: p2pfl_node_request
 
-- name: Keep it under a name of its own, so that the same request is never answered twice
+- name: Save the CSR under its hash, so that it is signed only once
   ansible.builtin.copy:
     content: "{{ p2pfl_node_request.content | b64decode }}"
     dest: "{{ p2pfl_node_request_path }}.csr"
@@ -15,13 +15,13 @@
     p2pfl_node_request_path: >-
       {{ p2pfl_node_requests }}/{{ inventory_hostname }}-{{ (p2pfl_node_request.content | hash('sha256'))[:12] }}
 
-- name: Sign it
+- name: Sign the CSR
   ansible.builtin.command:
     argv:
       - "{{ p2pfl_node_control_command }}"
       - pki
       - issue
-      - --renew # the request was fetched from the node itself
+      - --renew # the CSR was fetched from the node itself
       - --ca
       - "{{ p2pfl_node_authority }}"
       - --host
@@ -33,7 +33,7 @@
   become: false
   vars: *request_path
 
-- name: Bring the certificate
+- name: Copy the certificate to the node
   ansible.builtin.copy:
     src: "{{ p2pfl_node_request_path }}.pem"
     dest: "{{ p2pfl_node_certificate_path }}"

@@ -1,5 +1,5 @@
-# Finds out who leads, from whoever answers, as p2pfl_node_leader.
-- name: Ask all nodes
+# Sets p2pfl_node_leader to the leader that any responding node reports.
+- name: Get the status of all nodes
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
   changed_when: false
@@ -7,7 +7,7 @@
   failed_when: false
   ignore_unreachable: true
 
-- name: See who leads
+- name: Determine the leader
   ansible.builtin.set_fact:
     p2pfl_node_leader: "{{ p2pfl_node_leaders | first | default('') }}"
   vars:
@@ -15,14 +15,14 @@
       {{ ansible_play_hosts | map('extract', hostvars, 'p2pfl_node_status') | map(attribute='stdout', default='')
          | select('match', '{') | map('from_json') | map(attribute='leader') | select | intersect(groups.p2pfl_node) }}
 
-- name: Check that there is one
+- name: Check that there is a leader
   run_once: true
   ansible.builtin.assert:
     quiet: true
     that: p2pfl_node_leader | length > 0
-    fail_msg: No node knows of a leader; see p2pfl-node status on each
+    fail_msg: No node reports a leader; run p2pfl-node status on each
 
-- name: See who belongs to the cluster
+- name: List the cluster members
   ansible.builtin.command: p2pfl-node member list
   delegate_to: "{{ p2pfl_node_leader }}"
   run_once: true

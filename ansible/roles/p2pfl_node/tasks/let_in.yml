@@ -1,7 +1,7 @@
-- name: Find out who leads
+- name: Find the leader
   ansible.builtin.import_tasks: leader.yml
 
-- name: Have the leader add it
+- name: Add the node through the leader
   when:
     - inventory_hostname in p2pfl_node_joiners
     - p2pfl_node_member_list.stdout_lines | select('match', (inventory_hostname | regex_escape) ~ ' .* votes$') | length == 0
@@ -11,5 +11,5 @@
   throttle: 1
   changed_when: true
 
-- name: Wait until the cluster is whole
+- name: Wait until the cluster is healthy
   ansible.builtin.import_tasks: healthy.yml

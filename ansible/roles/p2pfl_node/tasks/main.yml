@@ -1,30 +1,30 @@
-- name: Check what must be there before
+- name: Run preflight checks
   ansible.builtin.import_tasks: preflight.yml
 
-- name: Know the repository
+- name: Configure the package repository
   ansible.builtin.import_tasks: repository.yml
 
 - name: Install the package
   ansible.builtin.import_tasks: install.yml
 
-- name: Say how far a dry run gets on a fresh machine
+- name: Stop check mode on a machine without the package
   when: ansible_check_mode and 'p2pfl-node' not in ansible_facts.packages
   block:
-    - name: Say why it ends here
+    - name: Explain why check mode stops
       ansible.builtin.debug:
-        msg: The package is not installed yet, and a dry run can't tell what comes after it.
+        msg: The package is not installed yet, so check mode can't evaluate the remaining tasks.
 
-    - name: End here
+    - name: End the play for this host
       ansible.builtin.meta: end_host
 
-- name: Give it a key and a certificate
+- name: Provision the key and certificate
   ansible.builtin.import_tasks: certificates.yml
 
-- name: Configure it
+- name: Configure the node
   ansible.builtin.import_tasks: configure.yml
 
 - name: Open the firewall to the members
   ansible.builtin.import_tasks: firewall.yml
 
-- name: Start it
+- name: Start the node
   ansible.builtin.import_tasks: start.yml

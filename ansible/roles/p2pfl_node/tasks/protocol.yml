@@ -1,8 +1,8 @@
-# Sets p2pfl_node_protocol, for cluster.protocol in node.toml. The key says how the cluster was founded, so it never changes:
-# an existing cluster gets newer rules only through a log entry that all members sign (finalize.yml).
+# Sets p2pfl_node_protocol, for cluster.protocol in node.toml. The key is the cluster's initial protocol version, so it never
+# changes: an existing cluster upgrades its protocol only through a log entry that all members sign (finalize.yml).
 
-# Also the machines that --limit leaves out: a new machine alone must not look like a new cluster.
-- name: Ask each machine whether it belongs to a cluster already
+# Includes machines that --limit excludes, so that a single new machine is not mistaken for a new cluster.
+- name: Check whether each machine already belongs to a cluster
   ansible.builtin.shell: |
     config={{ p2pfl_node_config | quote }}
     if grep -Eqs '^\s*node\s*=' "$config"; then
@@ -22,14 +22,14 @@
   changed_when: false
   register: p2pfl_node_asked_protocols
 
-- name: Ask whether the installed version knows the key, which 0.2 does not
+- name: Check whether the installed version supports cluster.protocol (0.2 does not)
   ansible.builtin.command: p2pfl-node member finalize --help
   check_mode: false
   changed_when: false
   failed_when: p2pfl_node_installed.rc != 0 and 'No such command' not in p2pfl_node_installed.stderr
   register: p2pfl_node_installed
 
-- name: Choose the protocol
+- name: Choose the protocol version
   vars:
     p2pfl_node_found: "{{ p2pfl_node_asked_protocols.results | selectattr('stdout', 'defined') | selectattr('stdout') }}"
     p2pfl_node_silent: "{{ groups.p2pfl_node | difference(p2pfl_node_found | map(attribute='item')) }}"
@@ -38,16 +38,16 @@
     p2pfl_node_too_old: >-
       {{ ansible_play_hosts | map('extract', hostvars, ['p2pfl_node_installed', 'rc']) | select | length > 0 }}
   block:
-    # No node can have run before the cluster had a certificate authority.
+    # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster
       ansible.builtin.assert:
         quiet: true
         that: not (p2pfl_node_is_new and p2pfl_node_silent | length > 0 and p2pfl_node_authority_here.stat.exists)
         fail_msg: >-
-          Can't tell whether this cluster is new: no machine that answers has a node, and {{ p2pfl_node_silent | join(', ') }}
-          can't be reached. Run the playbook again when they can
+          Can't tell whether this cluster is new: no reachable machine has a node, and {{ p2pfl_node_silent | join(', ') }}
+          can't be reached. Run the playbook again when they are reachable
 
-    - name: Keep this node's protocol, or take that of the others, or found the cluster with the newest one
+    - name: Use this node's version, else the other nodes', else the latest for a new cluster
       ansible.builtin.set_fact:
         p2pfl_node_protocol: >-
           {{ (p2pfl_node_configured | selectattr('item', 'equalto', inventory_hostname) | list + p2pfl_node_configured)

@@ -1,19 +1,19 @@
-- name: Check the name
+- name: Check that the node is in the inventory
   run_once: true
   ansible.builtin.assert:
     quiet: true
     that: p2pfl_node_gone in groups.p2pfl_node
     fail_msg: "{{ p2pfl_node_gone }} is not in the group p2pfl_node of the inventory"
 
-- name: Check that this control machine has the nodes' authority
+- name: Check that the control machine has the cluster's CA
   ansible.builtin.import_tasks: authority.yml
   ignore_unreachable: true
 
-- name: Find out who leads
+- name: Find the leader
   ansible.builtin.import_tasks: leader.yml
 
-# No site can remove another one alone. So each asks, one after another, until enough have.
-- name: Have the others remove it
+# No site can remove another on its own, so each node requests the removal in turn until enough have.
+- name: Request the removal on each other node
   when:
     - inventory_hostname != p2pfl_node_gone
     - p2pfl_node_member_list.stdout_lines | select('match', (p2pfl_node_gone | regex_escape) ~ ' ') | length > 0
@@ -24,7 +24,7 @@
   changed_when: "'is not a member any more' in p2pfl_node_removed.stdout"
   failed_when: p2pfl_node_removed.rc != 0 and 'is not a member of the cluster' not in p2pfl_node_removed.stderr
 
-- name: Check that the cluster has removed it
+- name: Check that the node was removed
   when:
     - not ansible_check_mode
     - p2pfl_node_member_list.stdout_lines | select('match', (p2pfl_node_gone | regex_escape) ~ ' ') | length > 0
@@ -33,14 +33,14 @@
     that: p2pfl_node_answers | select('search', p2pfl_node_is_out) | length > 0
     fail_msg: >-
       No node has confirmed the removal of {{ p2pfl_node_gone }}, so it was not stopped and keeps its certificate;
-      see the answers above
+      see the output above
   vars:
     p2pfl_node_is_out: "(?m)(^| ){{ p2pfl_node_gone | regex_escape }} is not a member (any more|of the cluster)"
     p2pfl_node_asked: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribute='p2pfl_node_removed', default={}) }}"
     p2pfl_node_answers: >-
       {{ p2pfl_node_asked | map(attribute='stdout', default='') + p2pfl_node_asked | map(attribute='stderr', default='') }}
 
-- name: Stop it
+- name: Stop the removed node
   when: inventory_hostname == p2pfl_node_gone
   ansible.builtin.systemd_service:
     name: p2pfl-node
@@ -48,7 +48,7 @@
     state: stopped
   ignore_unreachable: true
 
-- name: Revoke its certificate
+- name: Revoke the removed node's certificate
   ansible.builtin.command:
     argv: ["{{ p2pfl_node_control_command }}", pki, revoke, --ca, "{{ p2pfl_node_authority }}", "{{ p2pfl_node_gone }}"]
   delegate_to: localhost
@@ -57,11 +57,11 @@
   register: p2pfl_node_revoked
   changed_when: "'was revoked already' not in p2pfl_node_revoked.stdout"
 
-- name: Tell the others
+- name: Distribute the CRL to the remaining nodes
   when: inventory_hostname != p2pfl_node_gone
   ansible.builtin.include_tasks: distribute.yml
 
-- name: Shut it out of the firewall
+- name: Delete the firewall rules for the removed node
   when: inventory_hostname != p2pfl_node_gone
   ansible.posix.firewalld:
     rich_rule: "{{ item }}"
@@ -72,9 +72,9 @@
     {{ (p2pfl_node_rules + p2pfl_node_former_rules)
        | select('search', '"' ~ (p2pfl_node_addresses[p2pfl_node_gone] | regex_escape) ~ '"') }}
 
-- name: Say what is left to do
+- name: Report the remaining manual step
   ansible.builtin.debug:
     msg: >-
-      {{ p2pfl_node_gone }} is no member any more, and its certificate is revoked; its keys and state stay on it.
-      Take it out of the inventory.
+      {{ p2pfl_node_gone }} was removed and its certificate is revoked; its keys and state stay on the machine.
+      Remove it from the inventory.
   run_once: true

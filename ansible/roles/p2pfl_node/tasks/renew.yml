@@ -1,4 +1,4 @@
-- name: Look how long the certificate lasts
+- name: Get the certificate's expiry
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
   changed_when: false
@@ -8,28 +8,28 @@
 - name: Renew the certificate
   when: (p2pfl_node_status.stdout | from_json).certificate.expires_in_days < p2pfl_node_renew_within_days | int
   block:
-    - name: Check that this control machine has the nodes' authority
+    - name: Check that the control machine has the cluster's CA
       ansible.builtin.import_tasks: authority.yml
 
-    - name: Have the node make a new key, beside the present one
+    - name: Generate a new key next to the current one
       ansible.builtin.command:
         argv: [p2pfl-node, pki, renew]
         creates: "{{ p2pfl_node_pki }}/node.key.new"
 
-    - name: Issue a certificate for it
+    - name: Issue a certificate for the new key
       ansible.builtin.import_tasks: issue.yml
       vars:
         p2pfl_node_certificate_path: "{{ p2pfl_node_pki }}/new.pem"
 
-    - name: Put both in the place of the present ones
+    - name: Install the new key and certificate
       ansible.builtin.command:
         argv: [p2pfl-node, pki, install, "{{ p2pfl_node_pki }}/new.pem"]
         removes: "{{ p2pfl_node_pki }}/node.key.new"
 
-    - name: Remove the copy
+    - name: Delete the temporary certificate file
       ansible.builtin.file:
         path: "{{ p2pfl_node_pki }}/new.pem"
         state: absent
 
-    - name: Wait until the cluster is well with it
+    - name: Wait until the cluster is healthy with the new certificate
       ansible.builtin.include_tasks: healthy.yml

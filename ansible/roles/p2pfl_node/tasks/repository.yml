@@ -1,4 +1,4 @@
-- name: Bring the repository's key
+- name: Copy the repository's signing key
   ansible.builtin.copy:
     src: "{{ p2pfl_node_repository_key }}"
     dest: /etc/pki/rpm-gpg/RPM-GPG-KEY-p2pfl-node
@@ -6,11 +6,11 @@
     group: root
     mode: "0644"
 
-- name: Have rpm accept it
+- name: Import the signing key into rpm
   ansible.builtin.rpm_key:
     key: /etc/pki/rpm-gpg/RPM-GPG-KEY-p2pfl-node
 
-- name: Name the repository
+- name: Add the dnf repository
   ansible.builtin.yum_repository:
     name: p2pfl-node
     description: p2pfl-node

@@ -1,4 +1,4 @@
-- name: Wait until the cluster can spare it
+- name: Wait until the cluster is healthy
   ansible.builtin.include_tasks: healthy.yml
 
 - name: Restart the node
@@ -6,5 +6,5 @@
     name: p2pfl-node
     state: restarted
 
-- name: Wait until the cluster is whole again
+- name: Wait until the cluster is healthy again
   ansible.builtin.include_tasks: healthy.yml

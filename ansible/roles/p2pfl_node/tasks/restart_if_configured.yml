@@ -1,9 +1,9 @@
-- name: Look when the process started
+- name: Get the service's start time
   ansible.builtin.systemd_service:
     name: p2pfl-node
   register: p2pfl_node_service
 
-- name: Look whether node.toml is newer
+- name: Check whether node.toml is newer than the process
   ansible.builtin.command:
     argv: [find, /etc/p2pfl-node/node.toml, -newermt, "{{ p2pfl_node_service.status.ExecMainStartTimestamp }}"]
   check_mode: false

@@ -1,20 +1,20 @@
-- name: Check that no node is left out
+- name: Check that the play includes all nodes
   ansible.builtin.import_tasks: all_or_none.yml
 
-- name: Look for the node's part of the backup
+- name: Find the node's archive in the backup
   ansible.builtin.stat:
     path: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
   delegate_to: localhost
   become: false
   register: p2pfl_node_archive
 
-- name: Check that it is there
+- name: Check that the archive exists
   ansible.builtin.assert:
     quiet: true
     that: p2pfl_node_archive.stat.exists
     fail_msg: "{{ p2pfl_node_backup }} has no {{ inventory_hostname }}.tar.gz; nothing was changed"
 
-- name: Know the repository
+- name: Configure the package repository
   ansible.builtin.import_tasks: repository.yml
 
 - name: Install the package
@@ -25,14 +25,14 @@
     name: p2pfl-node
     state: stopped
 
-- name: Look at what is there
+- name: List the existing configuration and state
   ansible.builtin.find:
     paths: [/etc/p2pfl-node, /var/lib/p2pfl-node]
     file_type: any
     hidden: true
   register: p2pfl_node_present
 
-- name: Remove it
+- name: Delete the existing configuration and state
   ansible.builtin.file:
     path: "{{ item.path }}"
     state: absent
@@ -40,13 +40,13 @@
   loop_control:
     label: "{{ item.path }}"
 
-- name: Put back configuration, keys and state
+- name: Restore configuration, keys and state
   ansible.builtin.unarchive:
     src: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
     dest: /
 
-# What is unpacked has the label of the folder above it: the keys would have that of the configuration.
-- name: Give back the labels of SELinux
+# Extracted files inherit their parent directory's label, so the keys would be labelled as configuration.
+- name: Restore the SELinux labels
   ansible.builtin.command: restorecon -R -v /etc/p2pfl-node /var/lib/p2pfl-node
   when: ansible_facts.selinux.status == 'enabled'
   register: p2pfl_node_labels
@@ -55,13 +55,13 @@
 - name: Open the firewall to the members
   ansible.builtin.import_tasks: firewall.yml
 
-- name: Start it
+- name: Start the node
   ansible.builtin.import_tasks: start.yml
 
-- name: Wait until the cluster is whole
+- name: Wait until the cluster is healthy
   ansible.builtin.import_tasks: healthy.yml
 
-- name: Look for certificates that were revoked, perhaps after the backup
+- name: Check for a CRL, which may be newer than the backup
   ansible.builtin.stat:
     path: "{{ p2pfl_node_authority }}/revoked.pem"
   delegate_to: localhost
@@ -69,6 +69,6 @@
   run_once: true
   register: p2pfl_node_authority_list
 
-- name: Have them refused again
+- name: Reapply the CRL
   when: p2pfl_node_authority_list.stat.exists
   ansible.builtin.include_tasks: distribute.yml

@@ -4,7 +4,7 @@
     enabled: true
     state: started
 
-- name: Wait until it follows a leader
+- name: Wait until the node has a leader
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
   changed_when: false
@@ -16,6 +16,6 @@
   vars:
     p2pfl_node_waits_to_be_let_in: "{{ 'waiting to be let into the cluster' in p2pfl_node_status.stdout }}"
 
-- name: Say who leads
+- name: Report the node's status
   ansible.builtin.debug:
     msg: "{{ (p2pfl_node_status.stdout | from_json).summary }}"

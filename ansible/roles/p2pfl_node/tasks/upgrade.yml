@@ -1,7 +1,7 @@
-- name: Wait until the cluster can spare it
+- name: Wait until the cluster is healthy
   ansible.builtin.include_tasks: healthy.yml
 
-- name: Look at what is installed
+- name: Gather package facts
   ansible.builtin.package_facts:
     manager: rpm
 
@@ -15,8 +15,9 @@
   vars:
     p2pfl_node_present: "{{ p2pfl_node_packages | intersect(ansible_facts.packages) }}"
 
-# The package would wait for the node's turn, and this playbook has made sure that it is. No handler: the next task needs it.
-- name: Restart the node at once # noqa: no-handler
+# The package would wait for this node's restart slot, but the playbook already ensures that a restart is safe.
+# Not a handler, because the next task depends on it.
+- name: Restart the node immediately # noqa: no-handler
   when: p2pfl_node_upgrade.changed
   ansible.builtin.systemd_service:
     name: "{{ item.name }}"
@@ -25,15 +26,15 @@
     - {name: p2pfl-node-restart, state: stopped}
     - {name: p2pfl-node, state: restarted}
 
-- name: Wait until the cluster is whole again
+- name: Wait until the cluster is healthy again
   ansible.builtin.include_tasks: healthy.yml
 
-- name: Look at what runs now
+- name: Get the running version
   ansible.builtin.command: p2pfl-node status --json
   check_mode: false
   changed_when: false
   register: p2pfl_node_status
 
-- name: Say what runs now
+- name: Report the running version
   ansible.builtin.debug:
-    msg: "version {{ (p2pfl_node_status.stdout | from_json).version }} runs"
+    msg: "running version {{ (p2pfl_node_status.stdout | from_json).version }}"

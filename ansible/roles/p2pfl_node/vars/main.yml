@@ -1,4 +1,4 @@
-# Not for inventories. The port is the one that the SELinux module and the firewalld service of the package know.
+# Internal: do not set these in an inventory. The port matches the package's SELinux module and firewalld service.
 p2pfl_node_packages: [p2pfl-node, p2pfl-node-core, p2pfl-trainer, p2pfl-node-selinux]
 p2pfl_node_pki: /etc/p2pfl-node/pki
 p2pfl_node_config: /etc/p2pfl-node/node.toml
@@ -15,7 +15,7 @@ p2pfl_node_joiners: >-
   {{ groups.p2pfl_node | map('extract', hostvars) | selectattr('p2pfl_node_join', 'defined')
      | selectattr('p2pfl_node_join') | map(attribute='inventory_hostname') }}
 p2pfl_node_founders: "{{ groups.p2pfl_node | difference(p2pfl_node_joiners) }}"
-# Who began the cluster, and this node: so a node that joins changes no other one's file.
+# The founding members and this node, so that adding a node changes no other node's configuration.
 p2pfl_node_members: "{{ (p2pfl_node_founders + [inventory_hostname]) | unique | sort }}"
 
 p2pfl_node_addresses: >-
@@ -36,7 +36,7 @@ p2pfl_node_rules: >-
                            ~ '" port port="7000" protocol="tcp" accept') -%}
   {%- endfor -%}
   {{ found }}
-# What this role made beside them for release 0.1. The engine raftos still needs such rules, made by hand.
+# The UDP rules that this role created for release 0.1. The raftos engine still needs them, created manually.
 p2pfl_node_former_rules: >-
   {{ [] if (p2pfl_node_settings.consensus | default({})).engine | default('') == 'raftos' else
      p2pfl_node_rules | map('replace', 'port="7000" protocol="tcp"', 'port="7001" protocol="udp"') }}
