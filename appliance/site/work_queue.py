@@ -21,7 +21,7 @@ _ABSENT = "no trainer is connected: see systemctl status p2pfl-trainer, or start
 
 
 class WorkQueue:
-    """Holds one assignment at a time. ``execute`` blocks the calling thread; all other methods run in the event loop.
+    """Holds one assignment at a time. ``run`` blocks the calling thread; all other methods run in the event loop.
 
     Attributes:
         evaluations: evaluation results on this site's validation set.
