@@ -76,6 +76,8 @@ class Aggregator:
         self._current: RoundState | None = None
         self.rollback: RollbackTarget | None = None
         """The rollback that an operator requested, until it is committed or abandoned."""
+        self._first_proposals: dict[bytes, Monotonic] = {}
+        """When this node first proposed a model for the latest masked sum, by cohort id. It outlives a term."""
         self._pace = RoundPacer(0.0)
         self._handing_over = False
         self._actions: list[actions.AggregatorAction] = []
@@ -418,6 +420,9 @@ class Aggregator:
         if agenda is not None and agenda.locked is not None:
             self._current = self._opened(agenda, now)
             self._enter(AggregatorPhase.UNLOCKING, now)
+            # Voters that have lost their shares never sign the model, however often it is proposed.
+            if now >= self._first_proposals.get(agenda.locked.roster, now) + agenda.study.rounds.deadline_s:
+                self._withhold(self._current, "too few members could verify the unmasked sum in time", now)
             return
         if agenda is None or now < self._pace.next_opening:
             return
@@ -505,6 +510,8 @@ class Aggregator:
             if current.makes_lock:
                 self._actions.append(actions.ProposeSum(current.as_locked_sum(self._term, self._node, now)))
             else:
+                if (masked := current.agenda.locked) is not None:
+                    self._first_proposals = {masked.roster: self._first_proposals.get(masked.roster, now)}
                 self._actions.append(actions.Propose(current.as_global_model(self._term, self._node, now, self.key_id)))
             self._enter(AggregatorPhase.COMMITTING, now)
         self._actions += self._announcing.say_proposed(current, self.electorate, now)

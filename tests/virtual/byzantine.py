@@ -8,6 +8,7 @@ docs/security.md lists the forgery as unprotected.
 """
 
 import argparse
+import contextlib
 import os
 import re
 import sys
@@ -21,6 +22,7 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
+from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Consensus, Privacy, Rounds
 from appliance.protocol.log_entries import read_entry
@@ -80,6 +82,14 @@ def encoded(value):
     return "data", msgspec.msgpack.encode(value)
 
 
+def _ignoring_remote_errors(function):
+    def call():
+        with contextlib.suppress(RemoteError):
+            function()
+
+    return call
+
+
 class Adversary:
     """The leader, without its own validator. ``forged``: the entry that it has forged."""
 
@@ -89,6 +99,8 @@ class Adversary:
         self.driver = self.node._shells.consensus
         self.raft = self.driver._raft
         self.raft._validate = lambda _: None
+        # An address that it has forged would end its own node, while the others reject the message.
+        vars(self.driver)["_take_members"] = _ignoring_remote_errors(self.driver._take_members)
         self.leadership = self.raft._leadership
         self._append = self.leadership.append
         self.forged = None

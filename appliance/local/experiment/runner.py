@@ -62,7 +62,6 @@ class Reporter:
 NODES = 5
 LOG_LINES_ON_FAILURE = 8
 START_WITHIN_S = 120.0
-NEVER_S = 86_400.0
 
 
 class ExperimentRunner:
