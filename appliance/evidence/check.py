@@ -250,6 +250,7 @@ class Audit:
         self._initial: list[Json] = []
         self._requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
+        self._approved_in_round: set[str] = set()
         steps = [Step(each, "data") for each in found["steps"]]
         for one, other in pairwise(steps):
             is_later = one.end <= other.begin and one.found["history"] <= other.found["history"]
@@ -289,6 +290,8 @@ class Audit:
         demand(f"entry {index}: the signed start of the study is missing before it, or repeated", holds=is_in_order)
         if is_start:
             self._initial.append(change["first"])
+        if self.decisions.get(by):  # its update may already be in the round during which it refuses
+            self._approved_in_round.add(by)
         self.decisions[by] = is_start or change["approves"]  # to start a study is to approve it
         if self.decisions[by]:
             self._ever_approved.add(by)
@@ -310,13 +313,15 @@ class Audit:
         if model["updates"]:
             is_summed = self.study["privacy"]["exchange"] == "sum"
             demand(f"{name} was aggregated otherwise than the study says", holds=bool(model.get("roster")) == is_summed)
-            approved, absent = self._unsigned | self.decisions, model.get("absent", {})
+            approved = self._unsigned | self.decisions | dict.fromkeys(self._approved_in_round, True)
+            absent = model.get("absent", {})
             silent = [each for each in voters if each not in absent and not approved.get(each)]
             is_known = len(voters) == model["members"]  # else the voters changed during the round
             demand(f"{name}: the approval of {', '.join(silent)} is missing", holds=not (silent and is_known))
             is_covered = model["updates"] <= len(self._ever_approved) or not self._is_anchored
             demand(f"{name} has more updates than sites have approved the study", holds=is_covered)
         self.versions.append(model)
+        self._approved_in_round.clear()
 
     def _verify_budget(self) -> None:
         """Reject the versions of a study of the same name that had no privacy budget, or has spent more."""

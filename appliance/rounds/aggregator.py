@@ -74,6 +74,8 @@ class Aggregator:
         self._current: Collected | None = None
         self.rollback: WayBack | None = None
         """The model to which an operator asked to go back, until that is committed or given up."""
+        self._first_proposals: dict[bytes, Monotonic] = {}
+        """When this node first proposed a model for the latest masked sum, by cohort id. It outlives a term."""
         self._pace = Pace(0.0)
         self._handing_over = False
         self._actions: list[do.AggregatorAction] = []
@@ -401,6 +403,9 @@ class Aggregator:
         if agenda is not None and agenda.locked is not None:
             self._current = self._opened(agenda, now)
             self._enter(Phase.UNLOCKING, now)
+            # Voters that have lost their shares never sign the model, however often it is proposed.
+            if now >= self._first_proposals.get(agenda.locked.roster, now) + agenda.study.rounds.deadline_s:
+                self._withhold(self._current, "too few members could verify the unmasked sum in time", now)
             return
         if agenda is None or now < self._pace.next_opening:
             return
@@ -486,6 +491,8 @@ class Aggregator:
             if current.makes_lock:
                 self._actions.append(do.ProposeSum(current.as_locked_sum(self._term, self._node, now)))
             else:
+                if (masked := current.agenda.locked) is not None:
+                    self._first_proposals = {masked.roster: self._first_proposals.get(masked.roster, now)}
                 self._actions.append(do.Propose(current.as_global_model(self._term, self._node, now, self.key_id)))
             self._enter(Phase.COMMITTING, now)
         self._actions += self._announcing.say_proposed(current, self.electorate, now)

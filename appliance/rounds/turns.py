@@ -57,6 +57,10 @@ class StudyTurns:
             name = state.study.name
             return self._put_off.get(name, now) > now, present is None or present.study.name != name
 
+        # No other sum can be committed until a committed one has ended its round, even if its study was paused.
+        masked = studies.locked
+        if masked is not None and self._put_off.get(masked.study, now) <= now:
+            return studies.agenda(studies.by_name[masked.study])
         able = self.able(studies)
         return studies.agenda(min(able, key=rank)) if able else None
 

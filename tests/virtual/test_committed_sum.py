@@ -1,0 +1,76 @@
+"""Events between the commit of a masked sum and the commit of its model."""
+
+import shutil
+
+import pytest
+
+from appliance.evidence import check
+from appliance.words.requests import Steer
+from appliance.words.settings import Privacy, Rounds
+from tests.virtual.cluster import running
+from tests.virtual.loop import on_virtual_time
+from tests.virtual.operators import ask, decide, start, toy_study
+
+SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=10.0)}
+
+
+async def commit_masked_sum(cluster):
+    """Wait for a masked sum that the leader does not unmask. Return the leader, and a function that lets it go on."""
+    leader = await cluster.led()
+    overrides = vars(cluster[leader]._conductor._adding)
+    overrides["advance"] = lambda: None
+    await cluster.until(lambda: cluster[leader]._core.studies.locked)
+    await cluster.run(1)
+    return leader, lambda: overrides.pop("advance")
+
+
+@pytest.mark.parametrize("command", ["pause", "stop"])
+@on_virtual_time
+async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_path, command):
+    async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
+        await cluster.reaches(2)
+        await start(cluster, "node0", toy_study("other", 50, exchange="sum"))
+        await ask(cluster, "node0", Steer("toy", "pause"))
+        await cluster.until(lambda: cluster.lineage[-1].study == "other")
+        await ask(cluster, "node0", Steer("toy", "resume"))
+        leader, _ = await commit_masked_sum(cluster)
+        await ask(cluster, "node0", Steer("other", command))
+        before = len(cluster.lineage)
+        cluster.kill(leader)
+        await cluster.run(3)
+        cluster.start()
+        await cluster.until(lambda: any(each.study == "toy" and each.updates for each in cluster.lineage[before:]))
+
+
+@on_virtual_time
+async def test_round_is_discarded_if_too_few_voters_have_their_shares(tmp_path):
+    async with running(tmp_path, nodes=5, **SETTINGS) as cluster:
+        await cluster.reaches(2)
+        leader, _ = await commit_masked_sum(cluster)
+        down, *without_shares, _ = sorted(cluster.configs.keys() - {leader})
+        before = len(cluster.lineage)
+        for name in cluster.configs:
+            cluster.kill(name)
+        cluster.files_are_damaged()
+        for name in without_shares:
+            shutil.rmtree(cluster.states[name] / "locks")
+        cluster.start(*sorted(cluster.configs.keys() - {down}))
+        await cluster.until(lambda: len(cluster.lineage) > before, within_s=120)
+        assert cluster.lineage[before].rolled_back_to == cluster.lineage[before - 1].version
+        cluster.start(down)
+        await cluster.until(lambda: cluster.lineage[-1].updates, within_s=60)
+
+
+@on_virtual_time
+async def test_evidence_verifies_if_a_site_refuses_after_contributing(tmp_path):
+    async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
+        await cluster.reaches(2)
+        leader, unmask = await commit_masked_sum(cluster)
+        site = next(name for name in cluster[leader]._core.studies.locked.members if name != leader)
+        await decide(cluster, site, "toy", approves=False)
+        unmask()
+        await cluster.advances(2)
+        await cluster.run(2)
+        file = tmp_path / "evidence.json"
+        file.write_bytes(await cluster[leader].evidence("toy"))
+        assert check.check(file, tmp_path / "c/node0/tls/ca.pem", [], root=check.Root([list(cluster.configs)]))
