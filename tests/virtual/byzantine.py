@@ -8,6 +8,7 @@ docs/security.md lists the forgery as unprotected.
 """
 
 import argparse
+import contextlib
 import os
 import re
 import sys
@@ -25,6 +26,7 @@ from appliance.raft.membership import Membership, encode_membership, membership_
 from appliance.raft.messages import Entry
 from appliance.rounds.aggregator import ASKED_FOR
 from appliance.words.entries import read_entry
+from appliance.words.errors import RemoteError
 from appliance.words.models import GlobalModel, LockedSum
 from appliance.words.requests import (
     AddMember,
@@ -80,6 +82,14 @@ def encoded(value):
     return "data", msgspec.msgpack.encode(value)
 
 
+def _ignoring_remote_errors(function):
+    def call():
+        with contextlib.suppress(RemoteError):
+            function()
+
+    return call
+
+
 class Adversary:
     """The leader, without its own validator. ``forged``: the entry that it has forged."""
 
@@ -89,6 +99,8 @@ class Adversary:
         self.driver = self.node._shells.consensus
         self.raft = self.driver._raft
         self.raft._validate = lambda _: None
+        # An address that it has forged would end its own node, while the others reject the message.
+        vars(self.driver)["_take_members"] = _ignoring_remote_errors(self.driver._take_members)
         self.leadership = self.raft._leadership
         self._append = self.leadership.append
         self.forged = None
