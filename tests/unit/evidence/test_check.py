@@ -277,7 +277,7 @@ FORGERIES: dict[str, Callable[[Log], Log]] = {
     "missing before it, or repeated(?#start)": lambda log: log.ready().start(),
     "aggregated otherwise": lambda log: log.ready().version(roster=bytes(32)),
     "approval of node3 is missing": lambda log: log.start().decide("node1", "node2").version().version(),
-    "approval of node1 is missing": lambda log: log.ready().decide("node1", approves=False).version(),
+    "approval of node1 is missing": lambda log: log.ready().decide("node1", approves=False).version().version(),
     "more updates than sites have approved": lambda log: log.start().version().version(members=9),
     "not of kind data": lambda log: log.ready().version(kind="leads"),
     "was changed": lambda log: log.ready().version(stated=99),
@@ -304,8 +304,8 @@ def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) 
     approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
     with pytest.raises(WrongError, match="approval of node3 is missing"):
-        log.version().verify()
-    log.steps[-2] = log.steps.pop(3)
+        log.version().version().verify()
+    log.steps[-3] = log.steps.pop(3)
     with pytest.raises(WrongError, match="out of order"):
         log.verify()
 
