@@ -9,21 +9,21 @@ from bench.peers import flower, flower_legacy, gossip
 from bench.results.parts import SKEWED_ROUNDS
 
 ATTACKS = {
-    "none": "nothing false",
-    "sign flipped, times 10": "the opposite of its update, ten times as large",
-    "scaled, times 100": "its update, a hundred times as large",
-    "random noise": "random numbers",
-    "labels flipped": "a model trained on wrong labels",
-    "labels flipped, 10^12 samples": "the same, and claims 10^12 rows",
+    "none": "none",
+    "sign flipped, times 10": "sign flipping, scaled by 10",
+    "scaled, times 100": "update scaled by 100",
+    "random noise": "random noise",
+    "labels flipped": "label flipping",
+    "labels flipped, 10^12 samples": "label flipping, claiming 10^12 samples",
 }
 BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
 JOINING = {
-    "hospitals": "four hospitals: who has a heart disease",
-    "clinics": "three clinics: is it cancer?",
-    "banks": "five banks: is it fraud?",
+    "hospitals": "heart disease, four hospitals",
+    "clinics": "breast cancer, three clinics",
+    "banks": "fraud, five banks",
 }
 PEERS = {
-    "ours-sum": "p2pfl-node, as `init` sets it",
+    "ours-sum": "p2pfl-node, settings from `init`",
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
     "flower-legacy": flower_legacy.FlowerLegacy.title.replace("start_server", "`start_server`"),
     "flower": flower.Flower.title,
@@ -39,33 +39,31 @@ def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 BLOCKS: Mapping[str, str] = {
     "headlines": """
-| | p2pfl-node | For comparison |
+| | p2pfl-node | Baseline |
 |---|---|---|
-| Five banks look for fraud: F1 | **{fraud[together].median:.3f}** | {fraud[alone].median:.3f} alone; \
-{fraud[pooled].median:.3f} with all data in one place |
-| Sites whose forecasts are worse than alone | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \
-{joining[worse together]:.0f} with the common model only |
-| The paper's experiment on MNIST: accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
-| The leader is killed: another node leads after | **{failover[leader_s]:.2f} s** | 20 s in the paper |
-| Five sites on one machine: a round takes | **{rounds[round_s]:.2f} s** | {rounds[plain_s]:.2f} s for the training \
-alone, in plain PyTorch |
+| Fraud detection by five banks, F1 | **{fraud[together].median:.3f}** | {fraud[alone].median:.3f} local-only; \
+{fraud[pooled].median:.3f} centralized |
+| Sites worse off than with local-only training | **{joining[worse own]:.0f} of {joining[sites]:.0f}** | \
+{joining[worse together]:.0f} without personalization |
+| The paper's MNIST experiment, accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
+| Failover time after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
 """,
     "fraud": """
-| Who learns | F1 |
+| Training | F1 |
 |---|---|
-| a bank alone, mean of the five | {fraud[alone]:.3f} |
-| **all banks together** | **{fraud[together]:.3f}** |
-| all payments in one place, which no bank may do | {fraud[pooled]:.3f} |
+| local-only, mean of the five banks | {fraud[alone]:.3f} |
+| **federated** | **{fraud[together]:.3f}** |
+| centralized (all payments pooled) | {fraud[pooled]:.3f} |
 """,
     "joining": _table(
-        ("Log loss, less is better", "Alone", "Together", "With an own part"),
+        ("Log loss (lower is better)", "Local-only", "Global model", "Personalized"),
         (
             *(
                 (label, *(f"{{joining[{table} {way}]:.3f}}" for way in ("alone", "together", "own")))
                 for table, label in JOINING.items()
             ),
             (
-                "**sites that fare worse than alone**",
+                "**sites worse than local-only**",
                 "",
                 "{joining[worse together]:.0f} of {joining[sites]:.0f}",
                 "**{joining[worse own]:.0f} of {joining[sites]:.0f}**",
@@ -73,32 +71,32 @@ alone, in plain PyTorch |
         ),
     ),
     "table1": """
-| Accuracy, % | Here | Paper |
+| Accuracy, % | p2pfl-node | Paper |
 |---|---|---|
-| model at the start | {table1[start]:.2f} | 91.03 |
+| initial model | {table1[start]:.2f} | 91.03 |
 | participants, mean | {table1[participants]:.2f} | 94.57 |
 | **aggregated model** | **{table1[aggregated]:.2f}** | **96.04** |
 """,
     "failover": """
 | Seconds after the kill | Median | Worst | Paper |
 |---|---|---|---|
-| another node leads | **{failover[leader_s]:.2f}** | {failover[worst leader_s]:.2f} | 20 |
-| the next model is committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
+| new leader elected | **{failover[leader_s]:.2f}** | {failover[worst leader_s]:.2f} | 20 |
+| next model committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
 """,
     "rounds": """
-| What five sites do with 12,000 images each | Seconds |
+| Five sites with 12,000 images each | Seconds |
 |---|---|
-| train, in plain PyTorch | {rounds[plain_s]:.2f} |
-| train, in the loop of p2pfl-node | {rounds[product_s]:.2f} |
-| **a whole round: judge, train, encrypt, send, average, commit** | **{rounds[round_s]:.2f}** |
-| the whole round, divided by plain PyTorch | {rounds[to_plain]:.2f} |
+| training only, plain PyTorch | {rounds[plain_s]:.2f} |
+| training only, p2pfl-node's loop | {rounds[product_s]:.2f} |
+| **full round: evaluate, train, encrypt, send, aggregate, commit** | **{rounds[round_s]:.2f}** |
+| ratio of a full round to plain PyTorch | {rounds[to_plain]:.2f} |
 """,
     "exchanges": """
-| `privacy.exchange` | Seconds a round |
+| `privacy.exchange` | Seconds per round |
 |---|---|
 | `sealed`: the leader reads each update | {exchanges[sealed]:.2f} |
-| `sum`: nobody reads a single update | {exchanges[sum]:.2f} |
-| for comparison, no encryption of updates | {exchanges[open]:.2f} |
+| `sum`: secure aggregation | {exchanges[sum]:.2f} |
+| baseline: updates not encrypted | {exchanges[open]:.2f} |
 """,
     "sums": """
 | Parameters | 5 sites | 40 sites |
@@ -107,7 +105,7 @@ alone, in plain PyTorch |
 | 100 million | {sums[100000000 5]:.1f} | {sums[100000000 40]:.1f} |
 """,
     "scaling": _table(
-        ("Nodes", "Seconds a round", "Processor seconds a node and round", "MB a node and round"),
+        ("Nodes", "Seconds per round", "CPU seconds per node and round", "MB per node and round"),
         (
             (
                 f"{nodes}",
@@ -119,7 +117,7 @@ alone, in plain PyTorch |
         ),
     ),
     "large": _table(
-        ("Parameters", "Seconds a round", "Most memory of a node, GB", "Most memory of the trainer, GB"),
+        ("Parameters", "Seconds per round", "Peak node memory, GB", "Peak trainer memory, GB"),
         (
             (
                 f"{millions} million ({4 * millions} MB)",
@@ -131,7 +129,7 @@ alone, in plain PyTorch |
         ),
     ),
     "attacks": _table(
-        ("The liar sends", "`mean`", *(f"`{strategy}`" for strategy in BEAR_ATTACKS)),
+        ("Attack", "`mean`", *(f"`{strategy}`" for strategy in BEAR_ATTACKS)),
         (
             (label, *(f"{{attacks[{attack} {strategy}]:.1f}}" for strategy in ("mean", *BEAR_ATTACKS)))
             for attack, label in ATTACKS.items()
@@ -149,21 +147,21 @@ alone, in plain PyTorch |
         ((f"`{strategy}`", f"{{digits[{strategy} 40]:.1f}}") for strategy in ("mean", *SERVER_OPTIMIZERS)),
     ),
     "compression": _table(
-        ("`delivery.compression`", "MB an update", "Accuracy, %"),
+        ("`delivery.compression`", "MB per update", "Accuracy, %"),
         (
             (f"`{encoding}`", f"{{compression[{encoding} mb]:.2f}}", f"{{compression[{encoding} accuracy]:.1f}}")
             for encoding in get_args(Encoding)
         ),
     ),
     "privacy": _table(
-        ("`epsilon`", "Images of digits: accuracy, %", "Payments: AUROC"),
+        ("`epsilon`", "MNIST accuracy, %", "Fraud AUROC"),
         (
             (epsilon, f"{{privacy[mnist {epsilon}]:.1f}}", f"{{privacy[fraud {epsilon}]:.3f}}")
             for epsilon in ("none", "8", "3", "1")
         ),
     ),
     "peers": _table(
-        ("", "Seconds a round", "Memory of all, MB", "MB a round", "Seconds to the next model after a kill"),
+        ("", "Seconds per round", "Total memory, MB", "MB per round", "Seconds to the next model after a kill"),
         (
             (
                 label,
