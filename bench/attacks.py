@@ -23,24 +23,24 @@ from typing import get_args
 import joblib
 import numpy as np
 
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialise, serialise_model
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Array, Arrays, parse, parse_model, serialize, serialize_model
 from appliance.aggregation.update_validation import check_samples, parse_update
-from appliance.common.model_metadata import MOST_SAMPLES
+from appliance.common.model_metadata import MAX_SAMPLES
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
-from bench.evaluation import judged
+from bench.evaluation import evaluate_model
 
-MEMBERS = 5
-SETTINGS = [Aggregation(name) for name in get_args(StrategyName) if name not in SERVER_OPTIMIZERS]
+PARTICIPANTS = 5
+STRATEGIES = [Aggregation(name) for name in get_args(StrategyName) if name not in SERVER_OPTIMIZERS]
 
 
 @dataclass(frozen=True)
-class Member:
+class Participant:
     """A participant's two trainers: one with correct labels, one with the same images and flipped labels."""
 
     honest: Trainer
@@ -48,57 +48,59 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Sent:
+class Update:
     """A submitted update: the serialized weights and the self-reported number of training samples."""
 
     weights: bytes
     samples: int
 
 
-Attack = Callable[[Member, bytes, int], Sent]
+Attack = Callable[[Participant, bytes, int], Update]
 """Builds the attacker's update from the base model and the round number."""
 
 
-def train(trainer: Trainer, base: bytes, round_: int) -> Sent:
+def train(trainer: Trainer, base: bytes, round_: int) -> Update:
     """Return an honest update."""
     trained = trainer.train(base, round=round_, stop=Event())
     assert trained is not None
-    return Sent(trained.weights, trained.samples)
+    return Update(trained.weights, trained.samples)
 
 
-def moved(member: Member, base: bytes, round_: int, factor: float) -> Sent:
+def scale_update(participant: Participant, base: bytes, round_: int, factor: float) -> Update:
     """Return the base model plus ``factor`` times the honest update's delta."""
-    honest, layout = train(member.honest, base, round_), member.honest.layout
+    honest, layout = train(participant.honest, base, round_), participant.honest.layout
     start, end = parse(base, layout), parse(honest.weights, layout)
     arrays = {name: np.asarray(start[name] + np.float32(factor) * (end[name] - start[name])) for name in start}
-    return Sent(serialise(arrays, layout), honest.samples)
+    return Update(serialize(arrays, layout), honest.samples)
 
 
-def noise(member: Member, _base: bytes, round_: int) -> Sent:
+def random_weights(participant: Participant, _base: bytes, round_: int) -> Update:
     """Return weights drawn from a standard normal distribution, unlike those of any trained network."""
-    random, layout = np.random.default_rng(round_), member.honest.layout
+    rng, layout = np.random.default_rng(round_), participant.honest.layout
 
-    def drawn(shape: tuple[int, ...]) -> Array:
-        return random.standard_normal(shape, dtype=np.float32)
+    def sample(shape: tuple[int, ...]) -> Array:
+        return rng.standard_normal(shape, dtype=np.float32)
 
-    return Sent(serialise({tensor.name: drawn(tensor.shape) for tensor in layout}, layout), member.honest.samples)
+    return Update(
+        serialize({tensor.name: sample(tensor.shape) for tensor in layout}, layout), participant.honest.samples
+    )
 
 
-def flip_labels(member: Member, base: bytes, round_: int) -> Sent:
+def flip_labels(participant: Participant, base: bytes, round_: int) -> Update:
     """Return an update trained on flipped labels: 9 - d instead of d."""
-    return train(member.flipped, base, round_)
+    return train(participant.flipped, base, round_)
 
 
 ATTACKS: dict[str, Attack] = {
     "none": lambda member, base, round_: train(member.honest, base, round_),
-    "sign flipped, times 10": lambda member, base, round_: moved(member, base, round_, -10.0),
-    "scaled, times 100": lambda member, base, round_: moved(member, base, round_, 100.0),
-    "random noise": noise,
+    "sign flipped, times 10": lambda member, base, round_: scale_update(member, base, round_, -10.0),
+    "scaled, times 100": lambda member, base, round_: scale_update(member, base, round_, 100.0),
+    "random noise": random_weights,
     "labels flipped": flip_labels,
-    "labels flipped, 10^12 samples": lambda *args: Sent(flip_labels(*args).weights, MOST_SAMPLES),
+    "labels flipped, 10^12 samples": lambda *args: Update(flip_labels(*args).weights, MAX_SAMPLES),
 }
 
-Table = dict[str, dict[str, list[float]]]
+AccuracyTable = dict[str, dict[str, list[float]]]
 """Accuracy of the initial model and after each round, by attack and strategy."""
 
 
@@ -111,74 +113,81 @@ def main() -> None:
     parser.add_argument("--alpha", type=float)
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
-    members = load_all(arguments.data, arguments.images, arguments.alpha)
-    processes = joblib.Parallel(n_jobs=-1, max_nbytes=None, verbose=10)
-    rows = processes(joblib.delayed(run_all)(members, attack, arguments.rounds) for attack in ATTACKS.values())
-    accuracies: Table = dict(zip(ATTACKS, rows, strict=True))
+    participants = load_participants(arguments.data, arguments.images, arguments.alpha)
+    parallel = joblib.Parallel(n_jobs=-1, max_nbytes=None, verbose=10)
+    rows = parallel(
+        joblib.delayed(run_strategies)(participants, attack, arguments.rounds) for attack in ATTACKS.values()
+    )
+    accuracies: AccuracyTable = dict(zip(ATTACKS, rows, strict=True))
     print(as_markdown(accuracies))
     if arguments.out is not None:
         report = {
-            "images_of_each_member": [member.honest.samples for member in members],
+            "images_of_each_member": [participant.honest.samples for participant in participants],
             "accuracy_by_round": accuracies,
         }
         arguments.out.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
 
-def load_all(data: Path, images: int, alpha: float | None) -> list[Member]:
+def load_participants(data: Path, images: int, alpha: float | None) -> list[Participant]:
     """Load all participants, with Dirichlet label skew unless ``alpha`` is None."""
     with tempfile.TemporaryDirectory() as cache:
         return [
-            load(Data(source="mnist", path=data, shard=number, shards=MEMBERS, alpha=alpha), images, Path(cache))
-            for number in range(MEMBERS)
+            load_participant(
+                Data(source="mnist", path=data, shard=index, shards=PARTICIPANTS, alpha=alpha), images, Path(cache)
+            )
+            for index in range(PARTICIPANTS)
         ]
 
 
-def load(data: Data, images: int, cache: Path) -> Member:
+def load_participant(data: Data, images: int, cache: Path) -> Participant:
     """Load a participant with the first ``images`` samples of its shard. MNIST is already in random order."""
     shard = datasets.load(data, cache)
     training = shard.training.take(np.arange(min(images, len(shard.training))))
     flipped = Examples(training.images, 9 - training.labels)
-    return Member(
+    return Participant(
         Trainer(Training(), AnnTask(Shard(shard.number, training, shard.held_out))),
         Trainer(Training(), AnnTask(Shard(shard.number, flipped, shard.held_out))),
     )
 
 
-def run_all(members: list[Member], attack: Attack, rounds: int) -> dict[str, list[float]]:
+def run_strategies(participants: list[Participant], attack: Attack, rounds: int) -> dict[str, list[float]]:
     """Run one attack against every strategy; return the accuracies by strategy."""
-    return {each.strategy: run(members, attack, each, rounds) for each in SETTINGS}
+    return {config.strategy: run(participants, attack, config, rounds) for config in STRATEGIES}
 
 
-def run(members: list[Member], attack: Attack, settings: Aggregation, rounds: int) -> list[float]:
+def run(participants: list[Participant], attack: Attack, settings: Aggregation, rounds: int) -> list[float]:
     """Return the accuracy of the initial model and after each round. The last participant is the attacker."""
-    honest = [member.honest for member in members]
-    judge = honest[0]
-    model = judge.initial_model()
-    accuracies = [judged(honest, model).accuracy]
+    honest = [participant.honest for participant in participants]
+    trainer = honest[0]
+    model = trainer.initial_model()
+    accuracies = [evaluate_model(honest, model).accuracy]
     for round_ in range(1, rounds + 1):
-        updates = [train(member.honest, model, round_) for member in members[:-1]]
-        updates.append(attack(members[-1], model, round_))
-        model = aggregate(judge, settings, model, updates)
-        accuracies.append(judged(honest, model).accuracy)
+        updates = [train(participant.honest, model, round_) for participant in participants[:-1]]
+        updates.append(attack(participants[-1], model, round_))
+        model = aggregate(trainer, settings, model, updates)
+        accuracies.append(evaluate_model(honest, model).accuracy)
     return accuracies
 
 
-def aggregate(trainer: Trainer, settings: Aggregation, base: bytes, updates: list[Sent]) -> bytes:
+def aggregate(trainer: Trainer, settings: Aggregation, base: bytes, updates: list[Update]) -> bytes:
     """Validate a round's plaintext updates and aggregate them into a new model, as the aggregator does."""
 
     def base_arrays() -> Arrays:
         return parse_model(base, trainer.layout)
 
-    strategy = strategy_for(settings, trainer.layout, base_arrays)
+    strategy = create_strategy(settings, trainer.layout, base_arrays)
     for update in updates:
         check_samples(update.samples, settings.most_samples)
-        strategy.add(in_memory(parse_update(update.weights, trainer.layout)), update.samples)
-    return serialise_model(strategy.result(), trainer.layout)
+        strategy.add(flatten_arrays(parse_update(update.weights, trainer.layout)), update.samples)
+    return serialize_model(strategy.result(), trainer.layout)
 
 
-def as_markdown(accuracies: Table) -> str:
+def as_markdown(accuracies: AccuracyTable) -> str:
     """Return the accuracies after the last round, in percent, as a Markdown table."""
-    lines = [["attack (1 of 5 participants)", *(each.strategy for each in SETTINGS)], ["---"] * (len(SETTINGS) + 1)]
+    lines = [
+        ["attack (1 of 5 participants)", *(config.strategy for config in STRATEGIES)],
+        ["---"] * (len(STRATEGIES) + 1),
+    ]
     for name, row in accuracies.items():
         lines.append([name, *(f"{100 * values[-1]:.2f}" for values in row.values())])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

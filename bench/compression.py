@@ -22,18 +22,18 @@ from pathlib import Path
 from threading import Event
 from typing import get_args
 
-from appliance.aggregation.compression import check, encode
+from appliance.aggregation.compression import encode, parse_encoded
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Arrays, parse, serialise
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Arrays, parse, serialize
 from appliance.common.model_metadata import Encoding
 from appliance.common.settings import Data, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.trainer import Trainer
-from bench.evaluation import judged
+from bench.evaluation import evaluate_model
 
-MEMBERS = 5
+PARTICIPANTS = 5
 
 
 @dataclass
@@ -59,51 +59,51 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
-    members = load_all(arguments.data)
-    results = {encoding: run(members, encoding, arguments.rounds) for encoding in get_args(Encoding)}
+    trainers = load_trainers(arguments.data)
+    results = {encoding: run(trainers, encoding, arguments.rounds) for encoding in get_args(Encoding)}
     print("| encoding | accuracy, % | update, bytes | encode, ms | decode and add, ms |\n|---|---|---|---|---|")
     for encoding, result in results.items():
-        times = " | ".join(f"{1000 * statistics.median(each):.1f}" for each in (result.encode_s, result.decode_s))
+        times = " | ".join(
+            f"{1000 * statistics.median(durations):.1f}" for durations in (result.encode_s, result.decode_s)
+        )
         print(f"| {encoding} | {100 * result.accuracies[-1]:.2f} | {result.update_bytes:,} | {times} |")
     if arguments.out is not None:
         report = {encoding: asdict(result) for encoding, result in results.items()}
         arguments.out.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
 
 
-def load_all(data: Path) -> list[Trainer]:
+def load_trainers(data: Path) -> list[Trainer]:
     """Return one trainer per participant."""
     with tempfile.TemporaryDirectory() as cache:
         shards = [
-            datasets.load(Data(source="mnist", path=data, shard=number, shards=MEMBERS), Path(cache))
-            for number in range(MEMBERS)
+            datasets.load(Data(source="mnist", path=data, shard=index, shards=PARTICIPANTS), Path(cache))
+            for index in range(PARTICIPANTS)
         ]
     return [Trainer(Training(), AnnTask(shard)) for shard in shards]
 
 
-def run(members: list[Trainer], encoding: Encoding, rounds: int) -> Result:
+def run(trainers: list[Trainer], encoding: Encoding, rounds: int) -> Result:
     """Run FedAvg for ``rounds`` rounds with one encoding."""
     result = Result()
-    judge = members[0]
-    layout = judge.layout
-    residuals: list[Arrays | None] = [None] * len(members)
-    model = judge.initial_model()
-    result.accuracies.append(judged(members, model).accuracy)
+    first_trainer = trainers[0]
+    layout = first_trainer.layout
+    residuals: list[Arrays | None] = [None] * len(trainers)
+    model = first_trainer.initial_model()
+    result.accuracies.append(evaluate_model(trainers, model).accuracy)
     for round_ in range(1, rounds + 1):
         base, mean = parse(model, layout), FedAvg(layout)
-        for number, member in enumerate(members):
-            trained = member.train(model, round=round_, stop=Event())
+        for index, trainer in enumerate(trainers):
+            trained = trainer.train(model, round=round_, stop=Event())
             assert trained is not None
-            began = time.perf_counter()
-            content, residuals[number] = encode(
-                parse(trained.weights, layout), base, layout, encoding, residuals[number]
-            )
-            result.encode_s.append(time.perf_counter() - began)
-            began = time.perf_counter()
-            mean.add(check(content, layout, encoding).restored(in_memory(base)), trained.samples)
-            result.decode_s.append(time.perf_counter() - began)
+            start = time.perf_counter()
+            content, residuals[index] = encode(parse(trained.weights, layout), base, layout, encoding, residuals[index])
+            result.encode_s.append(time.perf_counter() - start)
+            start = time.perf_counter()
+            mean.add(parse_encoded(content, layout, encoding).decode(flatten_arrays(base)), trained.samples)
+            result.decode_s.append(time.perf_counter() - start)
             result.update_bytes = max(result.update_bytes, len(content))
-        model = serialise(mean.result(), layout)
-        result.accuracies.append(judged(members, model).accuracy)
+        model = serialize(mean.result(), layout)
+        result.accuracies.append(evaluate_model(trainers, model).accuracy)
         print(f"{encoding}, round {round_}: {result.accuracies[-1]:.2%}", file=sys.stderr)
     return result
 

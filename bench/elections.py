@@ -18,11 +18,11 @@ import time
 from itertools import pairwise
 
 from appliance.local.cluster import LocalCluster
-from appliance.local.cluster_checks import Safety, statuses
-from bench.watch import trained_leader, training_flat_out
+from appliance.local.cluster_checks import SafetyChecker, fetch_statuses
+from bench.watch import busy_cluster, wait_for_leader
 
-LOOK_EVERY_S = 5.0
-SAY_EVERY_S = 60.0
+POLL_INTERVAL_S = 5.0
+PROGRESS_INTERVAL_S = 60.0
 
 
 def main() -> None:
@@ -30,47 +30,50 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=30.0)
     arguments = parser.parse_args()
-    safety = Safety()
-    with training_flat_out() as cluster:
-        leader = trained_leader(cluster)
-        first = max(status.term for status in statuses(cluster.nodes))
-        began = time.monotonic()
-        watch(cluster, safety, arguments.minutes * 60)
-        seconds = time.monotonic() - began
+    safety = SafetyChecker()
+    with busy_cluster() as cluster:
+        leader = wait_for_leader(cluster)
+        first_term = max(status.term for status in fetch_statuses(cluster.nodes))
+        start = time.monotonic()
+        monitor(cluster, safety, arguments.minutes * 60)
+        seconds = time.monotonic() - start
         lineage = max((node.lineage() for node in cluster.nodes if node.is_running), key=len)
         running = sum(node.is_running for node in cluster.nodes)
-        last = max(status.term for status in statuses(cluster.nodes))
+        last_term = max(status.term for status in fetch_statuses(cluster.nodes))
     times = [model.committed_at for model in lineage]
     report = {
         "minutes": round(seconds / 60, 2),
         "cores": os.cpu_count(),
         "first_leader": leader.name,
-        "first_term": first,
-        "last_term": last,
-        "elections": last - first,
+        "first_term": first_term,
+        "last_term": last_term,
+        "elections": last_term - first_term,
         "rounds": len(lineage) - 1,
         "longest_gap_s": round(max((later - earlier for earlier, later in pairwise(times)), default=0.0), 2),
         "nodes_running": running,
-        "problems": safety.problems,
+        "problems": safety.violations,
     }
     json.dump(report, sys.stdout, indent=2)
     print()
-    if last > first or safety.problems or running < len(cluster.nodes):
+    if last_term > first_term or safety.violations or running < len(cluster.nodes):
         raise SystemExit(1)
 
 
-def watch(cluster: LocalCluster, safety: Safety, seconds: float) -> None:
+def monitor(cluster: LocalCluster, safety: SafetyChecker, seconds: float) -> None:
     """Check the safety invariants and print progress, polling rarely enough not to disturb the cluster."""
-    end = time.monotonic() + seconds
-    say_at = time.monotonic() + SAY_EVERY_S
-    while (left := end - time.monotonic()) > 0:
-        time.sleep(min(left, LOOK_EVERY_S))
-        safety.look(cluster.nodes)
-        if time.monotonic() >= say_at:
-            say_at += SAY_EVERY_S
-            seen = statuses(cluster.nodes)
-            terms = {status.term for status in seen}
-            print(f"{left / 60:.0f} min left: round {max(s.round for s in seen)}, terms {terms}", file=sys.stderr)
+    deadline = time.monotonic() + seconds
+    next_progress = time.monotonic() + PROGRESS_INTERVAL_S
+    while (remaining := deadline - time.monotonic()) > 0:
+        time.sleep(min(remaining, POLL_INTERVAL_S))
+        safety.check(cluster.nodes)
+        if time.monotonic() >= next_progress:
+            next_progress += PROGRESS_INTERVAL_S
+            node_statuses = fetch_statuses(cluster.nodes)
+            terms = {status.term for status in node_statuses}
+            print(
+                f"{remaining / 60:.0f} min left: round {max(s.round for s in node_statuses)}, terms {terms}",
+                file=sys.stderr,
+            )
 
 
 if __name__ == "__main__":

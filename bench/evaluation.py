@@ -8,8 +8,8 @@ from appliance.common.model_metadata import Metrics
 from appliance.trainer.trainer import Trainer
 
 
-def judged(members: Iterable[Trainer], model: bytes) -> Metrics:
+def evaluate_model(trainers: Iterable[Trainer], model: bytes) -> Metrics:
     """Return a model's metrics over the validation sets of all trainers."""
-    metrics = functools.reduce(operator.add, (member.judge(model) for member in members)).metrics()
+    metrics = functools.reduce(operator.add, (trainer.evaluate_shared(model) for trainer in trainers)).metrics()
     assert metrics is not None
     return metrics

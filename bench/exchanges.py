@@ -29,22 +29,22 @@ from appliance.common.ids import StudyName
 from appliance.common.settings import Data, Delivery, Privacy, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.local import cluster
-from appliance.local.cluster import LocalCluster, free_base_port
+from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
 from appliance.protocol.requests import SetStudyState
 from bench import unencrypted_node
-from bench.isolation import exit_when_terminated
-from bench.rounds import NODES, POLL_S
+from bench.isolation import exit_on_sigterm
+from bench.rounds import NODES, POLL_INTERVAL_S
 
-AT_ONCE = Delivery(window_s=0.0)
+NO_DELAY = Delivery(window_s=0.0)
 """Disables the delivery window, which is deliberate idle time."""
-MOST_S = 120.0
+TURN_TIMEOUT_S = 120.0
 """The timeout for the rounds of one turn."""
 
 
 @dataclass
-class Way:
+class Variant:
     """A cluster and its study, running one of the compared exchange protocols.
 
     Attributes:
@@ -55,37 +55,37 @@ class Way:
     name: str
     study: StudyName
     node: NodeApi
-    trainer: int
+    trainer_session: int
     turns: list[list[float]] = field(default_factory=list)
 
-    def run(self, rounds: int) -> None:
+    def run_turn(self, rounds: int) -> None:
         """Resume the study until ``rounds`` complete rounds are committed, then pause it."""
         self.signal("CONT")
-        self.node.ask(SetStudyState(self.study, "resume"))
+        self.node.submit_request(SetStudyState(self.study, "resume"))
         first = len(self.node.lineage(self.study)) + 1  # + 1: the first round began in an earlier turn
-        lineage = self.after(first + rounds)
-        self.rest()
+        lineage = self.wait_for_models(first + rounds)
+        self.pause()
         self.turns.append([model.duration_s for model in lineage[first : first + rounds]])
 
-    def rest(self) -> None:
+    def pause(self) -> None:
         """Pause the study and suspend the trainer."""
-        self.node.ask(SetStudyState(self.study, "pause"))
+        self.node.submit_request(SetStudyState(self.study, "pause"))
         self.signal("STOP")
 
     def signal(self, name: str) -> None:
         """Send a signal to all processes of the trainer."""
-        subprocess.run(["pkill", "--signal", name, "--session", str(self.trainer)], check=True)
+        subprocess.run(["pkill", "--signal", name, "--session", str(self.trainer_session)], check=True)
 
-    def after(self, models: int) -> list[LineageEntry]:
+    def wait_for_models(self, models: int) -> list[LineageEntry]:
         """Wait until the study has this many models; return them."""
-        end = time.monotonic() + MOST_S
-        while time.monotonic() < end:
-            time.sleep(POLL_S)
+        deadline = time.monotonic() + TURN_TIMEOUT_S
+        while time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
             with contextlib.suppress(OperatorError):  # the node is starting
                 lineage = self.node.lineage(self.study)
                 if len(lineage) >= models:
                     return lineage
-        raise SystemExit(f"the study {self.name} did not have {models} models in {MOST_S:g} s")
+        raise SystemExit(f"the study {self.name} did not have {models} models in {TURN_TIMEOUT_S:g} s")
 
 
 def main() -> None:
@@ -95,26 +95,26 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="rounds per turn")
     parser.add_argument("--turns", type=int, default=12, help="turns per exchange protocol")
     arguments = parser.parse_args()
-    exit_when_terminated()
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        ways = [
-            begun(stack, Path(folder), "sum", _plan(arguments.data, Privacy("sum"), Delivery())),
-            begun(stack, Path(folder), "sealed", _plan(arguments.data, Privacy(), AT_ONCE)),
-            begun(stack, Path(folder), "open", _plan(arguments.data, Privacy(), AT_ONCE)),
+    exit_on_sigterm()
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        variants = [
+            start_variant(stack, Path(directory), "sum", _plan(arguments.data, Privacy("sum"), Delivery())),
+            start_variant(stack, Path(directory), "sealed", _plan(arguments.data, Privacy(), NO_DELAY)),
+            start_variant(stack, Path(directory), "open", _plan(arguments.data, Privacy(), NO_DELAY)),
         ]
         for turn in range(arguments.turns):
-            for way in ways[turn % 3 :] + ways[: turn % 3]:
-                way.run(arguments.rounds)
-            seconds = ", ".join(f"{way.name} {statistics.median(way.turns[-1]):.2f} s" for way in ways)
+            for variant in variants[turn % 3 :] + variants[: turn % 3]:
+                variant.run_turn(arguments.rounds)
+            seconds = ", ".join(f"{variant.name} {statistics.median(variant.turns[-1]):.2f} s" for variant in variants)
             print(f"turn {turn + 1} of {arguments.turns}: {seconds}", file=sys.stderr, flush=True)
-    json.dump(report(ways), sys.stdout, indent=2)
+    json.dump(build_report(variants), sys.stdout, indent=2)
     print()
 
 
 def _plan(data: Path, privacy: Privacy, delivery: Delivery) -> ClusterPlan:
     return ClusterPlan(
         nodes=NODES,
-        base_port=free_base_port(NODES),
+        base_port=find_free_base_port(NODES),
         data=Data(source="mnist", path=data),
         rounds=Rounds(interval_s=0.0, deadline_s=120.0),
         delivery=delivery,
@@ -122,35 +122,37 @@ def _plan(data: Path, privacy: Privacy, delivery: Delivery) -> ClusterPlan:
     )
 
 
-def begun(stack: contextlib.ExitStack, folder: Path, name: str, plan: ClusterPlan) -> Way:
+def start_variant(stack: contextlib.ExitStack, directory: Path, name: str, plan: ClusterPlan) -> Variant:
     """Start a cluster, and pause its study after two rounds of training."""
-    program = cluster.program
+    program = cluster.cli_command
 
-    def other(*command: object) -> list[str]:
+    def patched_program(*command: object) -> list[str]:
         if name == "open" and command[0] == "run":
             return [sys.executable, "-P", unencrypted_node.__file__, *map(str, command)]
         return program(*command)
 
-    with mock.patch.object(cluster, program.__name__, other):
-        running = stack.enter_context(LocalCluster.running(create_cluster(folder / name, plan)))
+    with mock.patch.object(cluster, program.__name__, patched_program):
+        running = stack.enter_context(LocalCluster.running(create_cluster(directory / name, plan)))
     assert running.trainer is not None
-    way = Way(name, plan.study.name, NodeApi(running.nodes[0].config.state), running.trainer.pid)
-    stack.callback(way.signal, "CONT")  # a suspended process can't handle SIGTERM
-    way.after(3)
-    way.rest()
-    return way
+    variant = Variant(name, plan.study.name, NodeApi(running.nodes[0].config.state), running.trainer.pid)
+    stack.callback(variant.signal, "CONT")  # a suspended process can't handle SIGTERM
+    variant.wait_for_models(3)
+    variant.pause()
+    return variant
 
 
-def report(ways: Sequence[Way]) -> dict[str, object]:
+def build_report(variants: Sequence[Variant]) -> dict[str, object]:
     """Return the median round times, and the quartiles of each turn's ratio to the same turn of ``open``."""
-    medians = {way.name: [statistics.median(turn) for turn in way.turns] for way in ways}
+    medians = {variant.name: [statistics.median(turn) for turn in variant.turns] for variant in variants}
     ratios = {
-        name: statistics.quantiles([one / other for one, other in zip(turns, medians["open"], strict=True)])
+        name: statistics.quantiles(
+            [seconds / baseline for seconds, baseline in zip(turns, medians["open"], strict=True)]
+        )
         for name, turns in medians.items()
     }
     return {
-        "rounds_of_each": sum(map(len, ways[0].turns)),
-        "seconds": {way.name: round(statistics.median(itertools.chain(*way.turns)), 3) for way in ways},
+        "rounds_of_each": sum(map(len, variants[0].turns)),
+        "seconds": {variant.name: round(statistics.median(itertools.chain(*variant.turns)), 3) for variant in variants},
         "to_open": {name: round(median, 3) for name, (_, median, _) in ratios.items()},
         "to_open_quartiles": {name: [round(low, 3), round(high, 3)] for name, (low, _, high) in ratios.items()},
     }

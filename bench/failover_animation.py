@@ -9,12 +9,12 @@ from msgspec import Struct
 from appliance.common.ids import NodeName, Round
 
 WIDTH, HEIGHT = 920, 400
-CENTRE, RADIUS = (694, 206), 128
+CENTER, RADIUS = (694, 206), 128
 LEAD_IN_S, PAUSE_S = 2.4, 6.0
 FADE_S = 0.14
-NEWS_S = 1.2
+HIGHLIGHT_S = 1.2
 """Duration of the highlight that shows that a node has the new model."""
-_COMES = {
+_TRANSITIONS = {
     "": (FADE_S, "opacity: 0", "opacity: 1"),
     "line": (0.35, "opacity: 1; stroke-dashoffset: 1", "opacity: 1; stroke-dashoffset: 0"),
 }
@@ -69,165 +69,188 @@ class Recording(Struct, frozen=True, kw_only=True):
     received_again: dict[NodeName, float]
 
 
-class _Film:
+class _Timeline:
     """Converts time intervals to CSS classes of a looping animation. With reduced motion, the last frame is shown."""
 
     def __init__(self, begin: float, end: float) -> None:
-        self._begin, self._length = begin, end - begin
-        self.rules = [f"[class*=at] {{ animation: {self._length:.2f}s infinite }}"]
+        self._begin, self._duration = begin, end - begin
+        self.rules = [f"[class*=at] {{ animation: {self._duration:.2f}s infinite }}"]
 
     def _percent(self, at: float) -> str:
-        return f"{min(max(100 * (at - self._begin) / self._length, 0), 100):.2f}%"
+        return f"{min(max(100 * (at - self._begin) / self._duration, 0), 100):.2f}%"
 
-    def shows(self, since: float | None = None, until: float | None = None, kind: str = "") -> str:
+    def visible(self, since: float | None = None, until: float | None = None, transition: str = "") -> str:
         """Return a CSS class for an element visible between two times. ``transition`` is a key of ``_TRANSITIONS``."""
-        takes, hidden, seen = _COMES[kind]
-        steps = [f"0% {{ {seen if since is None else hidden} }}"]
+        duration, hidden, shown = _TRANSITIONS[transition]
+        steps = [f"0% {{ {shown if since is None else hidden} }}"]
         if since is not None:
-            full = since + takes if until is None else min(since + takes, until)
-            steps += [f"{self._percent(since)} {{ {hidden} }}", f"{self._percent(full)} {{ {seen} }}"]
+            full = since + duration if until is None else min(since + duration, until)
+            steps += [f"{self._percent(since)} {{ {hidden} }}", f"{self._percent(full)} {{ {shown} }}"]
         if until is not None:
-            steps += [f"{self._percent(until)} {{ {seen} }}", f"{self._percent(until + FADE_S)}, 100% {{ opacity: 0 }}"]
+            steps += [
+                f"{self._percent(until)} {{ {shown} }}",
+                f"{self._percent(until + FADE_S)}, 100% {{ opacity: 0 }}",
+            ]
         name = f"at{len(self.rules)}"
-        last = "" if until is None else f".{name} {{ opacity: 0 }} "
-        self.rules.append(f"{last}.{name} {{ animation-name: {name} }} @keyframes {name} {{ {' '.join(steps)} }}")
+        final_rule = "" if until is None else f".{name} {{ opacity: 0 }} "
+        self.rules.append(f"{final_rule}.{name} {{ animation-name: {name} }} @keyframes {name} {{ {' '.join(steps)} }}")
         return name
 
 
-def draw(seen: Recording) -> str:
+def render_svg(recording: Recording) -> str:
     """Return the SVG document."""
-    begin, end = seen.opened_s - LEAD_IN_S, seen.committed_s + PAUSE_S
-    film = _Film(begin, end)
-    parts = [*_mesh(seen, film), *_headlines(seen, film), *_diary(seen, film)]
-    curtain = f'<rect class="paper curtain" width="{WIDTH}" height="{HEIGHT}" rx="12"/>'
-    edge = 100 * 0.4 / (end - begin)
+    begin, end = recording.opened_s - LEAD_IN_S, recording.committed_s + PAUSE_S
+    timeline = _Timeline(begin, end)
+    parts = [*_mesh(recording, timeline), *_headlines(recording, timeline), *_event_list(recording, timeline)]
+    fade_overlay = f'<rect class="paper curtain" width="{WIDTH}" height="{HEIGHT}" rx="12"/>'
+    fade_percent = 100 * 0.4 / (end - begin)
     rules = [
-        *film.rules,
+        *timeline.rules,
         f".curtain {{ opacity: 0; animation: curtain {end - begin:.2f}s infinite }}",
-        f"@keyframes curtain {{ 0%, 100% {{ opacity: 1 }} {edge:.2f}%, {100 - edge:.2f}% {{ opacity: 0 }} }}",
+        f"@keyframes curtain {{ 0%, 100% {{ opacity: 1 }} {fade_percent:.2f}%, {100 - fade_percent:.2f}% {{ opacity: 0 }} }}",
         "@media (prefers-reduced-motion: reduce) { * { animation: none !important } }",
     ]
-    told = (
-        f"Five nodes train together. {seen.leader} leads and is killed. {seen.successor} leads {seen.elected_s:.2f} s "
-        f"later, and round {seen.round} is committed {seen.committed_s:.2f} s after the kill. Nothing is lost."
+    description = (
+        f"Five nodes train together. {recording.leader} leads and is killed. {recording.successor} leads {recording.elected_s:.2f} s "
+        f"later, and round {recording.round} is committed {recording.committed_s:.2f} s after the kill. Nothing is lost."
     )
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-labelledby="t">',
-            f'<title id="t">{escape(told)}</title>',
+            f'<title id="t">{escape(description)}</title>',
             f"<style>{_STYLE}{chr(10).join(rules)}\n</style>",
             f'<rect class="paper" width="{WIDTH}" height="{HEIGHT}" rx="12"/>',
             *parts,
-            curtain,
+            fade_overlay,
             "</svg>\n",
         ]
     )
 
 
-def _text(x: float, y: float, kind: str, text: str, **more: str) -> str:
-    attributes = "".join(f' {name.replace("_", "-")}="{value}"' for name, value in more.items())
-    return f'<text x="{x:.0f}" y="{y:.0f}" class="{kind}"{attributes}>{text}</text>'
+def _text(x: float, y: float, css_class: str, text: str, **extra: str) -> str:
+    attributes = "".join(f' {name.replace("_", "-")}="{value}"' for name, value in extra.items())
+    return f'<text x="{x:.0f}" y="{y:.0f}" class="{css_class}"{attributes}>{text}</text>'
 
 
-def _headlines(seen: Recording, film: _Film) -> list[str]:
+def _headlines(recording: Recording, timeline: _Timeline) -> list[str]:
     """Return the two headline rows, with the text for each stage of the failover."""
     leads = '<tspan class="lead">{}</tspan> leads.'
     first = [
-        (None, 0.0, leads.format(seen.leader)),
-        (0.0, seen.elected_s, f'<tspan class="wrong">{seen.leader} is killed.</tspan>'),
-        (seen.elected_s, None, leads.format(seen.successor)),
+        (None, 0.0, leads.format(recording.leader)),
+        (0.0, recording.elected_s, f'<tspan class="wrong">{recording.leader} is killed.</tspan>'),
+        (recording.elected_s, None, leads.format(recording.successor)),
     ]
     second = [
         (None, 0.0, "All nodes are up."),
-        (0.0, seen.elected_s, "No leader."),
-        (seen.elected_s, seen.committed_s, f"{seen.elected_s:.2f} s later."),
-        (seen.committed_s, None, "Nothing is lost."),
+        (0.0, recording.elected_s, "No leader."),
+        (recording.elected_s, recording.committed_s, f"{recording.elected_s:.2f} s later."),
+        (recording.committed_s, None, "Nothing is lost."),
     ]
     return [
-        _text(44, y, f"big {colour} {film.shows(since, until)}", text)
+        _text(44, y, f"big {colour} {timeline.visible(since, until)}", text)
         for y, colour, lines in ((92, "ink", first), (150, "dim", second))
         for since, until, text in lines
     ]
 
 
-def _diary(seen: Recording, film: _Film) -> list[str]:
+def _event_list(recording: Recording, timeline: _Timeline) -> list[str]:
     """Return the timestamped event list."""
-    members = len(seen.nodes)
+    node_count = len(recording.nodes)
     lines = [
-        (0.0, f"kill -9 {seen.leader}", f"It had {len(seen.received)} of the {members} updates of round {seen.round}."),
-        (seen.elected_s, f"{seen.successor} is elected", "The sites resend their pending updates."),
-        (seen.committed_s, f"Round {seen.round} is committed", f"{seen.updates} updates, and nobody trained twice."),
+        (
+            0.0,
+            f"kill -9 {recording.leader}",
+            f"It had {len(recording.received)} of the {node_count} updates of round {recording.round}.",
+        ),
+        (recording.elected_s, f"{recording.successor} is elected", "The sites resend their pending updates."),
+        (
+            recording.committed_s,
+            f"Round {recording.round} is committed",
+            f"{recording.updates} updates, and nobody trained twice.",
+        ),
     ]
-    before = film.shows(until=0.0)
-    drawn = [
+    before = timeline.visible(until=0.0)
+    elements = [
         _text(46, 222, f"ink {before}", "Five sites train one model together."),
         _text(46, 244, f"dim {before}", "Each sends its encrypted update to the leader."),
     ]
-    for number, (at, what, more) in enumerate(lines):
-        y, kind = 222 + 52 * number, film.shows(at)
-        drawn.append(_text(46, y, f"ink {kind}", f"{at:.2f} s"))
-        drawn.append(_text(118, y, f"ink {kind}", what))
-        drawn.append(_text(118, y + 22, f"dim {kind}", more))
-    return drawn
+    for index, (at, event, detail) in enumerate(lines):
+        y, css_class = 222 + 52 * index, timeline.visible(at)
+        elements.append(_text(46, y, f"ink {css_class}", f"{at:.2f} s"))
+        elements.append(_text(118, y, f"ink {css_class}", event))
+        elements.append(_text(118, y + 22, f"dim {css_class}", detail))
+    return elements
 
 
-def _mesh(seen: Recording, film: _Film) -> list[str]:
+def _mesh(recording: Recording, timeline: _Timeline) -> list[str]:
     """Return the nodes, their links, and the updates in transit to the leader."""
-    places = {}
-    for index, node in enumerate(seen.nodes):
-        angle = 2 * math.pi * index / len(seen.nodes) - math.pi / 2
-        places[node] = (CENTRE[0] + RADIUS * math.cos(angle), CENTRE[1] + RADIUS * math.sin(angle))
+    positions = {}
+    for index, node in enumerate(recording.nodes):
+        angle = 2 * math.pi * index / len(recording.nodes) - math.pi / 2
+        positions[node] = (CENTER[0] + RADIUS * math.cos(angle), CENTER[1] + RADIUS * math.sin(angle))
 
-    def line(kind: str, start: NodeName, end: NodeName) -> str:
-        (x1, y1), (x2, y2) = places[start], places[end]
-        return f'<path class="{kind}" pathLength="1" d="M{x1:.0f} {y1:.0f}L{x2:.0f} {y2:.0f}"/>'
+    def line(css_class: str, start: NodeName, end: NodeName) -> str:
+        (x1, y1), (x2, y2) = positions[start], positions[end]
+        return f'<path class="{css_class}" pathLength="1" d="M{x1:.0f} {y1:.0f}L{x2:.0f} {y2:.0f}"/>'
 
-    cut = film.shows(until=0.0)
-    drawn = [line(f"link {cut}" if seen.leader in pair else "link", *pair) for pair in combinations(seen.nodes, 2)]
-    for node, at in seen.received.items():
-        if node != seen.leader:
-            drawn.append(line("sent " + film.shows(at, 0.0, "line"), node, seen.leader))
-    for node, at in seen.received_again.items():
-        if node != seen.successor:
-            drawn.append(line("sent " + film.shows(at, None, "line"), node, seen.successor))
-    news = film.shows(seen.committed_s, seen.committed_s + NEWS_S)
-    drawn += [
-        f'<circle class="news {news}" cx="{x:.0f}" cy="{y:.0f}" r="{25 if node == seen.successor else 17}"/>'
-        for node, (x, y) in places.items()
-        if node != seen.leader
+    until_kill = timeline.visible(until=0.0)
+    elements = [
+        line(f"link {until_kill}" if recording.leader in pair else "link", *pair)
+        for pair in combinations(recording.nodes, 2)
     ]
-    for node, (x, y) in places.items():
-        drawn += _node(seen, film, node, x, y)
-    return drawn
+    for node, at in recording.received.items():
+        if node != recording.leader:
+            elements.append(line("sent " + timeline.visible(at, 0.0, "line"), node, recording.leader))
+    for node, at in recording.received_again.items():
+        if node != recording.successor:
+            elements.append(line("sent " + timeline.visible(at, None, "line"), node, recording.successor))
+    highlight = timeline.visible(recording.committed_s, recording.committed_s + HIGHLIGHT_S)
+    elements += [
+        f'<circle class="news {highlight}" cx="{x:.0f}" cy="{y:.0f}" r="{25 if node == recording.successor else 17}"/>'
+        for node, (x, y) in positions.items()
+        if node != recording.leader
+    ]
+    for node, (x, y) in positions.items():
+        elements += _node(recording, timeline, node, x, y)
+    return elements
 
 
-def _node(seen: Recording, film: _Film, node: NodeName, x: float, y: float) -> list[str]:
+def _node(recording: Recording, timeline: _Timeline, node: NodeName, x: float, y: float) -> list[str]:
     """Return one node: hollow while training, then filled; enlarged as leader; crossed out once killed."""
 
-    def circle(kind: str, radius: int) -> str:
-        return f'<circle class="{kind}" cx="{x:.0f}" cy="{y:.0f}" r="{radius}"/>'
+    def circle(css_class: str, radius: int) -> str:
+        return f'<circle class="{css_class}" cx="{x:.0f}" cy="{y:.0f}" r="{radius}"/>'
 
-    away = (x - CENTRE[0]) / RADIUS, (y - CENTRE[1]) / RADIUS
-    anchor = "middle" if abs(away[0]) < 0.1 else "start" if away[0] > 0 else "end"
-    place = (x, y - 32) if anchor == "middle" else (x + math.copysign(32, away[0]), y + 6)
+    direction = (x - CENTER[0]) / RADIUS, (y - CENTER[1]) / RADIUS
+    anchor = "middle" if abs(direction[0]) < 0.1 else "start" if direction[0] > 0 else "end"
+    label_position = (x, y - 32) if anchor == "middle" else (x + math.copysign(32, direction[0]), y + 6)
 
-    def name(kind: str) -> str:
-        return _text(*place, f"name {kind}", node, text_anchor=anchor)
+    def name(css_class: str) -> str:
+        return _text(*label_position, f"name {css_class}", node, text_anchor=anchor)
 
-    drawn = [circle("node", 11), circle(f"done {film.shows(seen.trained[node])}", 11)] if node in seen.trained else []
-    drawn = drawn or [circle("node", 11)]
-    if node == seen.leader:
-        leads, dead = film.shows(until=0.0), film.shows(0.0)
+    elements = (
+        [circle("node", 11), circle(f"done {timeline.visible(recording.trained[node])}", 11)]
+        if node in recording.trained
+        else []
+    )
+    elements = elements or [circle("node", 11)]
+    if node == recording.leader:
+        leads, dead = timeline.visible(until=0.0), timeline.visible(0.0)
         cross = f'<path class="dead {dead}" d="M{x - 6:.0f} {y - 6:.0f}l12 12m0-12l-12 12"/>'
         return [
-            *drawn,
+            *elements,
             circle(f"leader {leads}", 20),
             name(f"lead {leads}"),
             circle(f"dead {dead}", 12),
             cross,
             name(f"wrong {dead}"),
         ]
-    if node == seen.successor:
-        leads = film.shows(seen.elected_s)
-        return [*drawn, circle(f"leader {leads}", 20), name(film.shows(until=seen.elected_s)), name(f"lead {leads}")]
-    return [*drawn, name("dim")]
+    if node == recording.successor:
+        leads = timeline.visible(recording.elected_s)
+        return [
+            *elements,
+            circle(f"leader {leads}", 20),
+            name(timeline.visible(until=recording.elected_s)),
+            name(f"lead {leads}"),
+        ]
+    return [*elements, name("dim")]

@@ -16,8 +16,8 @@ import tempfile
 from pathlib import Path
 
 from appliance.local.fraud.payments import SEEDS
-from appliance.local.fraud.scenario import compare, learn_together, write_files
-from bench.isolation import exit_when_terminated
+from appliance.local.fraud.scenario import train_baselines, train_federated, write_datasets
+from bench.isolation import exit_on_sigterm
 
 
 def main() -> None:
@@ -25,18 +25,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, choices=range(1, len(SEEDS) + 1), default=3, help="number of seeds")
     arguments = parser.parse_args()
-    exit_when_terminated()
-    found: dict[str, list[float]] = {"alone": [], "together": [], "pooled": []}
+    exit_on_sigterm()
+    scores: dict[str, list[float]] = {"alone": [], "together": [], "pooled": []}
     for seed in SEEDS[: arguments.seeds]:
-        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            banks = write_files(Path(folder, "payments"), seed)
-            together = learn_together(Path(folder, "cluster"), banks, lambda line: print(line, file=sys.stderr))
-            alone, pooled = compare(Path(folder, "payments"), banks)
-        metrics = together[-1].metrics
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            banks = write_datasets(Path(directory, "payments"), seed)
+            federated = train_federated(Path(directory, "cluster"), banks, lambda line: print(line, file=sys.stderr))
+            local_only, centralized = train_baselines(Path(directory, "payments"), banks)
+        metrics = federated[-1].metrics
         assert metrics is not None
-        for name, f1 in (("alone", statistics.fmean(alone)), ("together", metrics.f1 or 0.0), ("pooled", pooled)):
-            found[name].append(round(f1, 4))
-    json.dump(found, sys.stdout, indent=2)
+        for name, f1 in (
+            ("alone", statistics.fmean(local_only)),
+            ("together", metrics.f1 or 0.0),
+            ("pooled", centralized),
+        ):
+            scores[name].append(round(f1, 4))
+    json.dump(scores, sys.stdout, indent=2)
     print()
 
 

@@ -36,14 +36,14 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
 from appliance.common.settings import Consensus, Envelopes, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
+from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.operator.views import Status
 from appliance.rounds.aggregator_state import AggregatorPhase
 from bench import isolation, networks
 
-POLL_S = 0.1
-ROUND_WITHIN_S = 600.0
-BYTES_A_PARAMETER = 4
+POLL_INTERVAL_S = 0.1
+ROUND_TIMEOUT_S = 600.0
+BYTES_PER_PARAMETER = 4
 PHASES = {
     "training": (r"training\b", "each node trains and saves its update"),
     "waiting for the leader's receipt": (
@@ -59,7 +59,7 @@ PHASES = {
 
 
 @dataclass
-class Watched:
+class NodeStats:
     """The measurements of one node.
 
     Attributes:
@@ -73,12 +73,12 @@ class Watched:
     seconds: dict[Round, dict[str, float]] = field(default_factory=lambda: defaultdict(lambda: defaultdict(float)))
     training_mb: dict[Round, float] = field(default_factory=lambda: defaultdict(float))
     after_mb: dict[Round, float] = field(default_factory=lambda: defaultdict(float))
-    leads_in: set[Round] = field(default_factory=set)
-    silence_s: float = 0.0
+    leader_rounds: set[Round] = field(default_factory=set)
+    max_latency_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class RunResult:
     """The results of a run. Memory values are peaks over all nodes and all rounds except the first.
 
     Attributes:
@@ -111,168 +111,191 @@ def main() -> None:
     parser.add_argument("--election-timeout", type=float, default=0.5, help="seconds")
     parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
-    isolation.exit_when_terminated()
+    isolation.exit_on_sigterm()
     try:
-        if not isolation.is_inside():
-            sys.exit(isolation.run_again("bench.large_cluster"))
-        isolation.end_with_the_outside()
-        found = [
+        if not isolation.is_isolated():
+            sys.exit(isolation.run_isolated("bench.large_cluster"))
+        isolation.exit_with_parent()
+        results = [
             measure(millions, arguments.nodes, arguments.rounds, arguments.election_timeout)
             for millions in arguments.millions
         ]
     except OperatorError as error:
         sys.exit(str(error))
-    for measured in found:
-        megabytes = measured.millions * BYTES_A_PARAMETER
-        print(f"{measured.millions} M parameters ({megabytes:,} MB), {arguments.nodes} nodes, term {measured.term}\n")
-        print(f"{table(measured, megabytes)}\n")
+    for result in results:
+        megabytes = result.millions * BYTES_PER_PARAMETER
+        print(f"{result.millions} M parameters ({megabytes:,} MB), {arguments.nodes} nodes, term {result.term}\n")
+        print(f"{format_table(result, megabytes)}\n")
     if arguments.out is not None:
-        arguments.out.write_text(json.dumps([dataclasses.asdict(measured) for measured in found], indent=2) + "\n")
+        arguments.out.write_text(json.dumps([dataclasses.asdict(result) for result in results], indent=2) + "\n")
 
 
-def measure(millions: int, nodes: int, rounds: int, election_timeout_s: float) -> Measured:
+def measure(millions: int, nodes: int, rounds: int, election_timeout_s: float) -> RunResult:
     """Run a cluster and measure its rounds. Raises OperatorError on timeout or if a node exits."""
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, isolation.kill_processes_on_exit():
         plan = ClusterPlan(
             nodes=nodes,
-            base_port=free_base_port(nodes),
+            base_port=find_free_base_port(nodes),
             consensus=Consensus(heartbeat_interval_s=election_timeout_s / 20, election_timeout_s=election_timeout_s),
-            rounds=Rounds(interval_s=0.0, deadline_s=ROUND_WITHIN_S, quorum=nodes),
-            task=networks.setting("wide", millions=millions),
-            code=networks.FOLDER,
+            rounds=Rounds(interval_s=0.0, deadline_s=ROUND_TIMEOUT_S, quorum=nodes),
+            task=networks.task_settings("wide", millions=millions),
+            code=networks.CODE_DIR,
             # A member may have only one maximum-size message in flight, so leave room for two of its encrypted updates.
-            envelopes=Envelopes(max_message_mib=16 + 2 * millions * BYTES_A_PARAMETER),
+            envelopes=Envelopes(max_message_mib=16 + 2 * millions * BYTES_PER_PARAMETER),
         )
-        with LocalCluster.running(create_cluster(Path(folder) / "cluster", plan)) as cluster:
-            watched, megabytes, trainer_mb = _watch(cluster, rounds)
+        with LocalCluster.running(create_cluster(Path(directory) / "cluster", plan)) as cluster:
+            stats, megabytes, trainer_mb = _monitor_cluster(cluster, rounds)
             lineage = cluster.nodes[0].lineage()
-    seen = range(2, rounds + 1)
-    leaders = [(one, number) for one in watched for number in seen if number in one.leads_in]
-    return Measured(
+    measured_rounds = range(2, rounds + 1)
+    leaders = [
+        (node_stats, round_number)
+        for node_stats in stats
+        for round_number in measured_rounds
+        if round_number in node_stats.leader_rounds
+    ]
+    return RunResult(
         millions=millions,
-        round_s=statistics.median(model.duration_s for model in lineage if model.round in seen),
-        phases={phase: _typical(one.seconds[number][phase] for one in watched for number in seen) for phase in PHASES},
-        training_mb=max(one.training_mb[number] for one in watched for number in seen),
-        leader_mb=max(one.after_mb[number] for one, number in leaders),
-        beyond_mb=max(0.0, *(one.after_mb[number] - one.training_mb[number] for one, number in leaders)),
-        others_mb=max(one.after_mb[number] for one in watched for number in seen if number not in one.leads_in),
+        round_s=statistics.median(model.duration_s for model in lineage if model.round in measured_rounds),
+        phases={
+            phase: _median_nonzero(
+                node_stats.seconds[round_number][phase] for node_stats in stats for round_number in measured_rounds
+            )
+            for phase in PHASES
+        },
+        training_mb=max(
+            node_stats.training_mb[round_number] for node_stats in stats for round_number in measured_rounds
+        ),
+        leader_mb=max(node_stats.after_mb[round_number] for node_stats, round_number in leaders),
+        beyond_mb=max(
+            0.0,
+            *(
+                node_stats.after_mb[round_number] - node_stats.training_mb[round_number]
+                for node_stats, round_number in leaders
+            ),
+        ),
+        others_mb=max(
+            node_stats.after_mb[round_number]
+            for node_stats in stats
+            for round_number in measured_rounds
+            if round_number not in node_stats.leader_rounds
+        ),
         bytes_mb=megabytes,
         trainer_mb=trainer_mb,
-        silence_s=max(one.silence_s for one in watched),
+        silence_s=max(node_stats.max_latency_s for node_stats in stats),
         term=lineage[-1].term,
     )
 
 
-def _typical(seconds: Iterable[float]) -> float:
+def _median_nonzero(seconds: Iterable[float]) -> float:
     """Return the median over the nodes that were in the phase."""
     return statistics.median([second for second in seconds if second > 0] or [0.0])
 
 
-def _watch(cluster: LocalCluster, rounds: int) -> tuple[list[Watched], float, float]:
+def _monitor_cluster(cluster: LocalCluster, rounds: int) -> tuple[list[NodeStats], float, float]:
     """Monitor all nodes; return their measurements, the traffic per round in MB, and the trainer's peak MB."""
-    ended = threading.Event()
+    stop = threading.Event()
     with ThreadPoolExecutor(len(cluster.nodes), "watch") as threads:
         try:
-            following = [threads.submit(_follow, node, ended) for node in cluster.nodes]
-            _until_committed(cluster, 1)
+            futures = [threads.submit(_monitor_node, node, stop) for node in cluster.nodes]
+            _wait_for_commit(cluster, 1)
             sent = isolation.loopback_bytes()
-            trainer_mb = _until_committed(cluster, rounds)
+            trainer_mb = _wait_for_commit(cluster, rounds)
             sent = isolation.loopback_bytes() - sent
         finally:
-            ended.set()
-        return [future.result() for future in following], sent / 1e6 / (rounds - 1), trainer_mb
+            stop.set()
+        return [future.result() for future in futures], sent / 1e6 / (rounds - 1), trainer_mb
 
 
-def _until_committed(cluster: LocalCluster, round_: Round) -> float:
+def _wait_for_commit(cluster: LocalCluster, round_: Round) -> float:
     """Wait until a round is committed; return the trainer's peak memory during the wait, in MB."""
-    end, seen, most = time.monotonic() + ROUND_WITHIN_S * (round_ + 1), None, 0.0
+    deadline, latest, peak_mb = time.monotonic() + ROUND_TIMEOUT_S * (round_ + 1), None, 0.0
     assert cluster.trainer is not None
-    while time.monotonic() < end:
-        time.sleep(POLL_S)
-        if gone := [node for node in cluster.nodes if not node.is_running]:
-            raise OperatorError(f"{gone[0].name} exited:\n{gone[0].last_lines(10)}")
+    while time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+        if exited := [node for node in cluster.nodes if not node.is_running]:
+            raise OperatorError(f"{exited[0].name} exited:\n{exited[0].tail_log(10)}")
         with contextlib.suppress(OSError):  # a task process has exited
-            most = max(most, isolation.memory_mb(cluster.trainer.pid))
+            peak_mb = max(peak_mb, isolation.process_tree_pss_mb(cluster.trainer.pid))
         status = cluster.nodes[0].status()
         if status is None or status.model is None:
             continue
-        if status.model.version != seen:
-            seen = status.model.version
-            print(f"version {seen} of {round_} (load {isolation.load():.1f})", file=sys.stderr, flush=True)
+        if status.model.version != latest:
+            latest = status.model.version
+            print(f"version {latest} of {round_} (load {isolation.load_average():.1f})", file=sys.stderr, flush=True)
         if status.model.version >= round_:
-            return most
-    raise OperatorError(f"round {round_} was not committed:\n{cluster.nodes[0].last_lines(10)}")
+            return peak_mb
+    raise OperatorError(f"round {round_} was not committed:\n{cluster.nodes[0].tail_log(10)}")
 
 
-def _follow(node: NodeProcess, ended: threading.Event) -> Watched:
+def _monitor_node(node: NodeProcess, stop: threading.Event) -> NodeStats:
     """Poll a node's status until ``stop`` is set; return its measurements."""
-    watched = Watched(node.name)
-    before, number, trains = time.monotonic(), 0, False
-    while not ended.wait(POLL_S):
-        asked = time.monotonic()
+    stats = NodeStats(node.name)
+    last_poll, round_number, is_training = time.monotonic(), 0, False
+    while not stop.wait(POLL_INTERVAL_S):
+        requested_at = time.monotonic()
         status = node.status()
         now = time.monotonic()
-        if number or status is not None:  # ignore the time before the node's first response
-            watched.silence_s = max(watched.silence_s, now - asked)
+        if round_number or status is not None:  # ignore the time before the node's first response
+            stats.max_latency_s = max(stats.max_latency_s, now - requested_at)
         if status is None:
             continue
         phases = _phases(status)
-        if status.round != number or ("training" in phases) != trains:
-            _note_peak(watched, number, trains=trains, megabytes=_take_peak_mb(node))
-            number, trains = status.round, "training" in phases
+        if status.round != round_number or ("training" in phases) != is_training:
+            _record_peak(stats, round_number, is_training=is_training, megabytes=_read_and_reset_peak_mb(node))
+            round_number, is_training = status.round, "training" in phases
         for phase in phases:
-            watched.seconds[number][phase] += now - before
+            stats.seconds[round_number][phase] += now - last_poll
         if status.role == "leader":
-            watched.leads_in.add(number)
-        before = now
-    _note_peak(watched, number, trains=trains, megabytes=_take_peak_mb(node))
-    return watched
+            stats.leader_rounds.add(round_number)
+        last_poll = now
+    _record_peak(stats, round_number, is_training=is_training, megabytes=_read_and_reset_peak_mb(node))
+    return stats
 
 
-def _note_peak(watched: Watched, number: Round, *, trains: bool, megabytes: float) -> None:
-    peaks = watched.training_mb if trains else watched.after_mb
-    peaks[number] = max(peaks[number], megabytes)
+def _record_peak(stats: NodeStats, round_number: Round, *, is_training: bool, megabytes: float) -> None:
+    peaks = stats.training_mb if is_training else stats.after_mb
+    peaks[round_number] = max(peaks[round_number], megabytes)
 
 
 def _phases(status: Status) -> list[str]:
     """Return the node's current phases as keys of ``PHASES``. A leader with no aggregator wait is aggregating."""
-    found = [
+    phases = [
         phase for phase, (pattern, _) in PHASES.items() for wait in status.waiting if re.match(pattern, wait.reason)
     ]
-    waits = any(wait.who == "aggregator" for wait in status.waiting)
-    return found if status.role != "leader" or waits else [*found, "aggregating"]
+    aggregator_waits = any(wait.who == "aggregator" for wait in status.waiting)
+    return phases if status.role != "leader" or aggregator_waits else [*phases, "aggregating"]
 
 
-def _take_peak_mb(node: NodeProcess) -> float:
+def _read_and_reset_peak_mb(node: NodeProcess) -> float:
     """Return a process's peak memory since the last call."""
     assert node.process is not None
-    folder = Path(f"/proc/{node.process.pid}")
+    directory = Path(f"/proc/{node.process.pid}")
     with contextlib.suppress(OSError):  # the process has exited
-        lines = (folder / "status").read_text().splitlines()
-        (folder / "clear_refs").write_text("5")  # resets VmHWM to the current RSS (proc(5))
+        lines = (directory / "status").read_text().splitlines()
+        (directory / "clear_refs").write_text("5")  # resets VmHWM to the current RSS (proc(5))
         return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM")) * 1024 / 1e6
     return 0.0
 
 
-def table(measured: Measured, model_mb: float) -> str:
+def format_table(result: RunResult, model_mb: float) -> str:
     """Return a round's phases and its memory as a Markdown table."""
     rows: Sequence[tuple[str, str]] = [
-        *((what, f"{measured.phases[phase]:.1f} s") for phase, (_, what) in PHASES.items()),
-        ("round time", f"{measured.round_s:.1f} s"),
-        ("traffic per round", f"{measured.bytes_mb:,.0f} MB"),
-        ("maximum status latency", f"{measured.silence_s:.2f} s"),
+        *((label, f"{result.phases[phase]:.1f} s") for phase, (_, label) in PHASES.items()),
+        ("round time", f"{result.round_s:.1f} s"),
+        ("traffic per round", f"{result.bytes_mb:,.0f} MB"),
+        ("maximum status latency", f"{result.silence_s:.2f} s"),
         *(
-            (f"peak memory: {what}", f"{megabytes:,.0f} MB, {megabytes / model_mb:.1f} x model size")
-            for what, megabytes in (
-                ("node, during training", measured.training_mb),
-                ("follower, after training", measured.others_mb),
-                ("leader, after training", measured.leader_mb),
-                ("leader, increase over its training peak", measured.beyond_mb),
-                ("trainer, shared by all nodes here", measured.trainer_mb),
+            (f"peak memory: {label}", f"{megabytes:,.0f} MB, {megabytes / model_mb:.1f} x model size")
+            for label, megabytes in (
+                ("node, during training", result.training_mb),
+                ("follower, after training", result.others_mb),
+                ("leader, after training", result.leader_mb),
+                ("leader, increase over its training peak", result.beyond_mb),
+                ("trainer, shared by all nodes here", result.trainer_mb),
             )
         ),
     ]
-    return "\n".join(["| | |", "|---|---|", *(f"| {what} | {figure} |" for what, figure in rows)])
+    return "\n".join(["| | |", "|---|---|", *(f"| {label} | {value} |" for label, value in rows)])
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch.nn.functional import interpolate
 
-from appliance.trainer.shards import Examples, encode
+from appliance.trainer.shards import Examples, encode_shard
 
 TARGET = Path(__file__).parent.parent / "appliance" / "trainer" / "digits" / "digits.safetensors"
-HELD_OUT = 360
+VALIDATION_SAMPLES = 360
 SEED = 20260101
 
 
@@ -26,18 +26,18 @@ def main() -> None:
     pixels = interpolate(blocks, size=(28, 28), mode="bicubic", align_corners=False).squeeze(1)
     images = (pixels * (255 / 16)).round().clamp(0, 255).to(torch.uint8).numpy()
     digits = Examples(images, source.target.astype(np.uint8))
-    random = np.random.default_rng(SEED)
-    held_out = stratified(digits.labels, HELD_OUT, random)
-    training = random.permutation(np.setdiff1d(np.arange(len(digits)), held_out))
-    TARGET.write_bytes(encode(digits.take(training), digits.take(held_out)))
+    rng = np.random.default_rng(SEED)
+    held_out = stratified_sample(digits.labels, VALIDATION_SAMPLES, rng)
+    training = rng.permutation(np.setdiff1d(np.arange(len(digits)), held_out))
+    TARGET.write_bytes(encode_shard(digits.take(training), digits.take(held_out)))
 
 
-def stratified(labels: np.ndarray, count: int, random: np.random.Generator) -> np.ndarray:
+def stratified_sample(labels: np.ndarray, count: int, rng: np.random.Generator) -> np.ndarray:
     """Return ``count`` indices in random order, preserving the proportion of each label."""
-    shuffled = random.permutation(labels.size)
+    shuffled = rng.permutation(labels.size)
     by_label = shuffled[np.argsort(labels[shuffled], kind="stable")]
-    every = np.linspace(0, labels.size, count, endpoint=False).astype(np.int64)
-    return random.permutation(by_label[every])
+    positions = np.linspace(0, labels.size, count, endpoint=False).astype(np.int64)
+    return rng.permutation(by_label[positions])
 
 
 if __name__ == "__main__":

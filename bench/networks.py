@@ -13,7 +13,7 @@ from appliance.trainer.shards import Shard
 from appliance.trainer.task import Task
 from appliance.trainer.task_code import code_digest
 
-FOLDER = Path(__file__).resolve().parents[1]
+CODE_DIR = Path(__file__).resolve().parents[1]
 _PIXELS, _CLASSES = 28 * 28, 10
 
 
@@ -65,7 +65,7 @@ def wide(data: Data, options: Mapping[str, object], cache: Path) -> Task:
     return WideTask(datasets.load(data, cache), round(math.sqrt(398**2 + millions * 1e6) - 398))
 
 
-def setting(name: str, **options: object) -> TaskSettings:
+def task_settings(name: str, **options: object) -> TaskSettings:
     """Return the task settings for one of these tasks. ``studies.code`` must be ``CODE_DIR``."""
     task = f"bench.networks:{name}"
-    return TaskSettings(task, code=code_digest(task, FOLDER), options=options)
+    return TaskSettings(task, code=code_digest(task, CODE_DIR), options=options)

@@ -21,23 +21,23 @@ from msgspec.structs import replace
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.common.study import Study
-from appliance.local.fraud.scenario import TASK, write_files
+from appliance.local.fraud.scenario import TASK, write_datasets
 from appliance.local.simulation import Simulation
 
 SITES = 5
 TRAINING = Training(batch_size=600, learning_rate=0.003)
 """Large batches reduce the effect of the noise."""
-WITH_NOISE = {"mnist": 0.01}
+DP_LEARNING_RATES = {"mnist": 0.01}
 """Learning rate overrides for DP-SGD. For the fraud dataset, a higher rate is worse at epsilon 1."""
 
 
-class Kept(Simulation):
+class RecordingSimulation(Simulation):
     """A simulation that records the most recently evaluated model."""
 
-    def judge(self, model: bytes) -> Metrics:
+    def evaluate(self, model: bytes) -> Metrics:
         """Record the model and evaluate it."""
-        self.last = model
-        return super().judge(model)
+        self.last_model = model
+        return super().evaluate(model)
 
 
 def main() -> None:
@@ -48,42 +48,46 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--only", choices=("mnist", "fraud"))
     arguments = parser.parse_args()
-    found = []
-    with tempfile.TemporaryDirectory() as folder:
+    results = []
+    with tempfile.TemporaryDirectory() as directory:
         for name in ("mnist", "fraud") if arguments.only is None else (arguments.only,):
-            task, sites = _sites(name, arguments.data, Path(folder, "banks"))
-            for number, epsilon in enumerate((None, *arguments.epsilon)):
-                cache = Path(folder, f"{name}{number}")
-                found.append(_learnt(name, task, sites, epsilon, arguments.rounds, cache))
-                print(found[-1], file=sys.stderr, flush=True)
-    json.dump(found, sys.stdout, indent=2)
+            task, sites = _task_and_sites(name, arguments.data, Path(directory, "banks"))
+            for index, epsilon in enumerate((None, *arguments.epsilon)):
+                cache = Path(directory, f"{name}{index}")
+                results.append(_train_and_evaluate(name, task, sites, epsilon, arguments.rounds, cache))
+                print(results[-1], file=sys.stderr, flush=True)
+    json.dump(results, sys.stdout, indent=2)
     print()
 
 
-def _sites(name: str, data: Path, folder: Path) -> tuple[TaskSettings, Sequence[Data]]:
+def _task_and_sites(name: str, data: Path, directory: Path) -> tuple[TaskSettings, Sequence[Data]]:
     if name == "mnist":
         return TaskSettings(data="mnist"), [Data("mnist", data, shard=site, shards=SITES) for site in range(SITES)]
-    banks = write_files(folder, seed=11)
+    banks = write_datasets(directory, seed=11)
     return TASK, [Data("table", bank.path, bank.held_out, shards=5) for bank in banks]
 
 
-def _learnt(
+def _train_and_evaluate(
     name: str, task: TaskSettings, sites: Sequence[Data], epsilon: float | None, rounds: int, cache: Path
 ) -> dict[str, object]:
-    began = time.monotonic()
-    rate = TRAINING.learning_rate if epsilon is None else WITH_NOISE.get(name, TRAINING.learning_rate)
+    start = time.monotonic()
+    rate = TRAINING.learning_rate if epsilon is None else DP_LEARNING_RATES.get(name, TRAINING.learning_rate)
     training = replace(TRAINING, learning_rate=rate)
 
-    def simulation(budget: float | None) -> Kept:
+    def simulation(budget: float | None) -> RecordingSimulation:
         study = Study(name, task=task, training=training, rounds=Rounds(last=rounds), privacy=Privacy(epsilon=budget))
-        return Kept(study, sites, cache)
+        return RecordingSimulation(study, sites, cache)
 
-    learning = simulation(epsilon)
-    for _ in learning.run(rounds, Study(name).aggregation):
+    run = simulation(epsilon)
+    for _ in run.run(rounds, Study(name).aggregation):
         pass
-    judged = simulation(None).judge(learning.last)
-    facts = {"accuracy": round(judged.accuracy, 4), "loss": round(judged.loss, 4), "auroc": round(judged.auroc or 0, 4)}
-    return {"data": name, "epsilon": epsilon, **facts, "seconds": round(time.monotonic() - began)}
+    metrics = simulation(None).evaluate(run.last_model)
+    scores = {
+        "accuracy": round(metrics.accuracy, 4),
+        "loss": round(metrics.loss, 4),
+        "auroc": round(metrics.auroc or 0, 4),
+    }
+    return {"data": name, "epsilon": epsilon, **scores, "seconds": round(time.monotonic() - start)}
 
 
 if __name__ == "__main__":

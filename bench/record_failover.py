@@ -19,16 +19,16 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
 from appliance.common.settings import Delivery
 from appliance.config.cluster_init import create_cluster
-from appliance.local.cluster import LocalCluster, NodeProcess, interruptible
-from appliance.local.cluster_checks import all_have, elections, leader_of_all, trains_again, until
-from appliance.local.demo.scenario import PAPERS, plan
+from appliance.local.cluster import LocalCluster, NodeProcess, exit_on_interrupt
+from appliance.local.cluster_checks import agreed_leader, all_have_version, fetch_elections, is_retraining, wait_until
+from appliance.local.demo.scenario import PAPER_PRIVACY, demo_plan
 from appliance.operator.views import Status
-from bench.failover_animation import Recording, draw
+from bench.failover_animation import Recording, render_svg
 
 NODES = 5
-SOME_ROUNDS = 5
+WARM_UP_ROUNDS = 5
 UPDATES_BEFORE_KILL = 3
-SEEN_S = 0.3
+KILL_DELAY_S = 0.3
 """The delay before the kill, which keeps the last received update visible in the animation."""
 
 
@@ -37,16 +37,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("svg", type=Path, help="the file to write")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="p2pfl-kill-", ignore_cleanup_errors=True) as folder, interruptible():
+    with (
+        tempfile.TemporaryDirectory(prefix="p2pfl-kill-", ignore_cleanup_errors=True) as directory,
+        exit_on_interrupt(),
+    ):
         # Only the sealed exchange shows when the leader has received each node's update.
-        settings = replace(plan(NODES, stays=True), privacy=PAPERS, delivery=Delivery(window_s=1.5))
-        files = create_cluster(Path(folder) / "cluster", settings)
+        settings = replace(demo_plan(NODES, interactive=True), privacy=PAPER_PRIVACY, delivery=Delivery(window_s=1.5))
+        files = create_cluster(Path(directory) / "cluster", settings)
         with LocalCluster.running(files) as cluster, ThreadPoolExecutor(NODES) as pool:
             recording = None
             while recording is None:
-                until(lambda: leader_of_all(cluster, SOME_ROUNDS), f"{SOME_ROUNDS} rounds")
+                wait_until(lambda: agreed_leader(cluster, WARM_UP_ROUNDS), f"{WARM_UP_ROUNDS} rounds")
                 recording = Recorder(cluster, pool).record()
-    arguments.svg.write_text(draw(recording))
+    arguments.svg.write_text(render_svg(recording))
     print(recording, file=sys.stderr)
 
 
@@ -56,7 +59,7 @@ class Recorder:
     def __init__(self, cluster: LocalCluster, pool: ThreadPoolExecutor) -> None:
         self._cluster = cluster
         self._pool = pool
-        self._states: dict[NodeName, Status] = {}
+        self._statuses: dict[NodeName, Status] = {}
         self._round: Round = 0
         self._trained: dict[NodeName, float] = {}
         self._received: dict[NodeName, float] = {}
@@ -68,19 +71,21 @@ class Recorder:
 
         If the old leader had already committed the round, restart it and return None.
         """
-        leader = until(self._next_round, "a new round")
-        opened = time.time()
-        until(lambda: self._look() and len(self._received) >= UPDATES_BEFORE_KILL, "some updates")
-        time.sleep(SEEN_S)
-        self._look()
-        killed = time.time()
+        leader = wait_until(self._next_round, "a new round")
+        opened_at = time.time()
+        wait_until(lambda: self._poll() and len(self._received) >= UPDATES_BEFORE_KILL, "some updates")
+        time.sleep(KILL_DELAY_S)
+        self._poll()
+        killed_at = time.time()
         leader.kill()
-        before, self._received = self._received, {}
-        successor = until(lambda: self._successor(leader), "a new leader")
-        elected = max(
-            each.at for each in elections(successor) if each.node == successor.name and each.after == "leader"
+        received_before, self._received = self._received, {}
+        successor = wait_until(lambda: self._successor(leader), "a new leader")
+        elected_at = max(
+            event.at for event in fetch_elections(successor) if event.node == successor.name and event.after == "leader"
         )
-        until(lambda: self._look() and all_have(self._round, self._states.values()), "the round's commit")
+        wait_until(
+            lambda: self._poll() and all_have_version(self._round, self._statuses.values()), "the round's commit"
+        )
         model = successor.lineage()[self._round]
         if model.leader != successor.name:
             leader.start()
@@ -90,47 +95,49 @@ class Recorder:
             round=self._round,
             leader=leader.name,
             successor=successor.name,
-            opened_s=opened - killed,
-            elected_s=elected - killed,
-            committed_s=model.committed_at - killed,
+            opened_s=opened_at - killed_at,
+            elected_s=elected_at - killed_at,
+            committed_s=model.committed_at - killed_at,
             updates=model.updates,
-            trained={node: at - killed for node, at in self._trained.items()},
-            received={node: at - killed for node, at in before.items()},
-            received_again={node: at - killed for node, at in self._received.items()},
+            trained={node: at - killed_at for node, at in self._trained.items()},
+            received={node: at - killed_at for node, at in received_before.items()},
+            received_again={node: at - killed_at for node, at in self._received.items()},
         )
 
     def _next_round(self) -> NodeProcess | None:
         """Return the leader if all nodes are training in the same round, else None."""
-        self._look()
-        rounds = {state.round for state in self._states.values()}
-        training = all(state.progress is not None for state in self._states.values())
+        self._poll()
+        rounds = {status.round for status in self._statuses.values()}
+        training = all(status.progress is not None for status in self._statuses.values())
         if len(rounds) != 1 or not training:
             return None
         self._round = rounds.pop()
         self._trained.clear()
         self._received.clear()
-        return next(node for node in self._cluster.nodes if node.name == self._states[node.name].leader)
+        return next(node for node in self._cluster.nodes if node.name == self._statuses[node.name].leader)
 
-    def _successor(self, dead: NodeProcess) -> NodeProcess | None:
-        self._look()
-        name = next((name for name, state in self._states.items() if state.role == "leader"), dead.name)
-        return None if name == dead.name else self._cluster[name]
+    def _successor(self, old_leader: NodeProcess) -> NodeProcess | None:
+        self._poll()
+        name = next((name for name, status in self._statuses.items() if status.role == "leader"), old_leader.name)
+        return None if name == old_leader.name else self._cluster[name]
 
-    def _look(self) -> bool:
+    def _poll(self) -> bool:
         """Poll every node's status once and record new events."""
         running = [node for node in self._cluster.nodes if node.is_running]
-        seen = self._pool.map(lambda node: node.status(), running)
-        self._states = {node.name: state for node, state in zip(running, seen, strict=True) if state is not None}
+        statuses = self._pool.map(lambda node: node.status(), running)
+        self._statuses = {
+            node.name: status for node, status in zip(running, statuses, strict=True) if status is not None
+        }
         now = time.time()
-        for name, state in self._states.items():
-            if trains_again(state):
+        for name, status in self._statuses.items():
+            if is_retraining(status):
                 raise OperatorError(f"{name} trained twice for round {self._round}")
-            if state.update is not None and state.update.round == self._round:
+            if status.update is not None and status.update.round == self._round:
                 self._trained.setdefault(name, now)
             has_receipt = any(
-                wait.reason.startswith(f"waiting for round {self._round} to close") for wait in state.waiting
+                wait.reason.startswith(f"waiting for round {self._round} to close") for wait in status.waiting
             )
-            if has_receipt and state.leader in self._states:
+            if has_receipt and status.leader in self._statuses:
                 self._received.setdefault(name, now)
         return True
 

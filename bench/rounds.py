@@ -24,20 +24,20 @@ from pathlib import Path
 
 from appliance.common.settings import Data, Delivery, Privacy, Rounds
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.local.cluster import LocalCluster, free_base_port
+from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.operator.views import LineageEntry
-from bench.isolation import exit_when_terminated, memory_mb
-from bench.training_baseline import Team, load
+from bench.isolation import exit_on_sigterm, process_tree_pss_mb
+from bench.training_baseline import WorkerPool, load_shard
 
 NODES = 5
 WARM_UP_ROUNDS = 2
-POLL_S = 0.2
-FLOORS = ("plain", "product")
+POLL_INTERVAL_S = 0.2
+BASELINES = ("plain", "product")
 """The baselines: a standard PyTorch loop, and p2pfl-node's training loop."""
 
 
 @dataclass
-class Measured:
+class Measurements:
     """The measurements of all blocks.
 
     Attributes:
@@ -59,71 +59,77 @@ def main() -> None:
     parser.add_argument("--interval", type=float, default=6.0)
     parser.add_argument("--exchange", choices=("sealed", "sum"), default="sealed")
     arguments = parser.parse_args()
-    exit_when_terminated()
-    measured = Measured()
-    with tempfile.TemporaryDirectory() as folder:
+    exit_on_sigterm()
+    measurements = Measurements()
+    with tempfile.TemporaryDirectory() as directory:
         for block in range(arguments.blocks):
-            lineage = run_cluster(arguments, Path(folder) / f"cluster{block}", measured)
+            lineage = run_cluster(arguments, Path(directory) / f"cluster{block}", measurements)
             seconds = [model.duration_s for model in lineage if model.round > WARM_UP_ROUNDS]
-            measured.blocks.append({"round": seconds} | run_floors(arguments, Path(folder) / "cache"))
-    everything = {name: [one for block in measured.blocks for one in block[name]] for name in ("round", *FLOORS)}
+            measurements.blocks.append({"round": seconds} | run_baselines(arguments, Path(directory) / "cache"))
+    durations = {
+        name: [duration for block in measurements.blocks for duration in block[name]] for name in ("round", *BASELINES)
+    }
     report = {
-        "rounds": len(everything["round"]),
-        **{f"{name}_s": round(statistics.median(seconds), 3) for name, seconds in everything.items()},
+        "rounds": len(durations["round"]),
+        **{f"{name}_s": round(statistics.median(seconds), 3) for name, seconds in durations.items()},
         "to_plain_by_block": [
-            round(statistics.median(block["round"]) / statistics.median(block["plain"]), 3) for block in measured.blocks
+            round(statistics.median(block["round"]) / statistics.median(block["plain"]), 3)
+            for block in measurements.blocks
         ],
-        "memory_mb_of_a_node": {"median": statistics.median(measured.memory_mb), "most": max(measured.memory_mb)},
-        "accuracy_by_round": measured.accuracy,
-        "terms_seen": measured.terms,
+        "memory_mb_of_a_node": {
+            "median": statistics.median(measurements.memory_mb),
+            "most": max(measurements.memory_mb),
+        },
+        "accuracy_by_round": measurements.accuracy,
+        "terms_seen": measurements.terms,
     }
     json.dump(report, sys.stdout, indent=2)
     print()
 
 
-def run_cluster(arguments: argparse.Namespace, folder: Path, measured: Measured) -> list[LineageEntry]:
+def run_cluster(arguments: argparse.Namespace, directory: Path, measurements: Measurements) -> list[LineageEntry]:
     """Run one cluster, add its results to ``measurements``, and return its lineage."""
     plan = ClusterPlan(
         nodes=NODES,
-        base_port=free_base_port(NODES),
+        base_port=find_free_base_port(NODES),
         data=Data(source="mnist", path=arguments.data),
         rounds=Rounds(interval_s=arguments.interval, deadline_s=120.0),
         # Disable the random delay before updates are sent: it is deliberate idle time, not work.
         delivery=Delivery(window_s=0.0) if arguments.exchange == "sealed" else Delivery(),
         privacy=Privacy(arguments.exchange),
     )
-    with LocalCluster.running(create_cluster(folder, plan)) as cluster:
+    with LocalCluster.running(create_cluster(directory, plan)) as cluster:
         lineage = wait_for_rounds(cluster, arguments.rounds)
         processes = [cluster.trainer, *(node.process for node in cluster.nodes)]
-        together = sum(memory_mb(process.pid) for process in processes if process is not None)
-        measured.memory_mb.append(round(together / NODES, 1))
-        measured.terms.append(lineage[-1].term)
+        total_mb = sum(process_tree_pss_mb(process.pid) for process in processes if process is not None)
+        measurements.memory_mb.append(round(total_mb / NODES, 1))
+        measurements.terms.append(lineage[-1].term)
         cluster.stop()
-    measured.accuracy = [round(model.accuracy, 4) for model in lineage]
+    measurements.accuracy = [round(model.accuracy, 4) for model in lineage]
     return lineage
 
 
 def wait_for_rounds(cluster: LocalCluster, rounds: int) -> list[LineageEntry]:
     """Wait until the rounds are committed and evaluated, polling rarely enough not to disturb the measurement."""
-    end = time.monotonic() + 60.0 + 20.0 * rounds
-    while time.monotonic() < end:
-        time.sleep(POLL_S)
+    deadline = time.monotonic() + 60.0 + 20.0 * rounds
+    while time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
         status = cluster.nodes[0].status()
         if status is not None and status.judged is not None and status.judged.version >= rounds:
             return cluster.nodes[0].lineage()[: rounds + 1]
-    raise SystemExit(f"the cluster did not commit {rounds} rounds:\n{cluster.nodes[0].last_lines(20)}")
+    raise SystemExit(f"the cluster did not commit {rounds} rounds:\n{cluster.nodes[0].tail_log(20)}")
 
 
-def run_floors(arguments: argparse.Namespace, cache: Path) -> dict[str, list[float]]:
+def run_baselines(arguments: argparse.Namespace, cache: Path) -> dict[str, list[float]]:
     """Train the same shards with each of ``BASELINES``; return the round times."""
     for shard in range(NODES):
-        load(arguments.data, cache, shard, NODES)
+        load_shard(arguments.data, cache, shard, NODES)
     seconds = {}
-    for variant in FLOORS:
-        team = Team(variant, arguments.data, cache, NODES, 2)
-        team.round(0)
-        seconds[variant] = [team.round(number) for number in range(1, arguments.rounds)]
-        team.end()
+    for variant in BASELINES:
+        pool = WorkerPool(variant, arguments.data, cache, NODES, 2)
+        pool.train_round(0)
+        seconds[variant] = [pool.train_round(round_number) for round_number in range(1, arguments.rounds)]
+        pool.stop()
     return seconds
 
 

@@ -41,27 +41,27 @@ from typing import Literal
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Consensus, Delivery, Privacy, Rounds, TaskSettings
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.local.cluster import LocalCluster, free_base_port
+from appliance.local.cluster import LocalCluster, find_free_base_port
 from bench import isolation, networks
-from bench.power_law import exponent
+from bench.power_law import fit_exponent
 
 Exchange = Literal["sum", "direct", "broadcast"]
 
 EXCHANGES: tuple[Exchange, ...] = ("sum", "direct", "broadcast")
-MODELS = {"paper": TaskSettings(), "tiny": networks.setting("tiny")}
-MB_A_NODE = 420
+MODELS = {"paper": TaskSettings(), "tiny": networks.task_settings("tiny")}
+MB_PER_NODE = 420
 """An upper bound on the memory of a node and its key generator process, with some headroom."""
-MB_SPARE = 4000
+RESERVED_MB = 4000
 WARM_UP_ROUNDS = 3
-PATIENT = Consensus(heartbeat_interval_s=1.0, election_timeout_s=20.0)
-POLL_S = 0.5
-BEGINS_WITHIN_S = 60.0
-BEGINS_WITHIN_S_A_NODE = 15.0
-ROUND_WITHIN_S = 120.0
+SLOW_CONSENSUS = Consensus(heartbeat_interval_s=1.0, election_timeout_s=20.0)
+POLL_INTERVAL_S = 0.5
+STARTUP_TIMEOUT_S = 60.0
+STARTUP_TIMEOUT_PER_NODE_S = 15.0
+ROUND_TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
+class RoundCost:
     """The cost of a round with a given number of nodes.
 
     Attributes:
@@ -92,60 +92,63 @@ def main() -> None:
     parser.add_argument("--model", choices=MODELS, default="paper")
     parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
-    isolation.exit_when_terminated()
+    isolation.exit_on_sigterm()
     try:
-        if not isolation.is_inside():
-            sys.exit(isolation.run_again("bench.scaling"))
-        isolation.end_with_the_outside()
+        if not isolation.is_isolated():
+            sys.exit(isolation.run_isolated("bench.scaling"))
+        isolation.exit_with_parent()
         costs, failed = _measure_all(arguments)
     except OperatorError as error:
         sys.exit(str(error))
-    print(table(costs))
+    print(format_table(costs))
     if arguments.out is not None:
         arguments.out.write_text(json.dumps([dataclasses.asdict(cost) for cost in costs], indent=2) + "\n")
     sys.exit(1 if failed else 0)
 
 
-def _measure_all(arguments: argparse.Namespace) -> tuple[list[Cost], bool]:
+def _measure_all(arguments: argparse.Namespace) -> tuple[list[RoundCost], bool]:
     """Return all measurements that succeeded, and whether any failed."""
     costs, failed = [], False
     for nodes in arguments.nodes:
         for exchange in arguments.exchanges:
-            _say(f"{nodes} nodes, {exchange} (load {isolation.load():.1f})")
+            _log(f"{nodes} nodes, {exchange} (load {isolation.load_average():.1f})")
             try:
                 costs.append(measure(nodes, exchange, arguments.rounds, MODELS[arguments.model]))
-                _say(f"  {costs[-1]}")  # so that an interrupted run has printed its results so far
+                _log(f"  {costs[-1]}")  # so that an interrupted run has printed its results so far
             except OperatorError as error:
-                _say(f"{nodes} nodes, {exchange}: {error}")
+                _log(f"{nodes} nodes, {exchange}: {error}")
                 failed = True
     return costs, failed
 
 
-def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> Cost:
+def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> RoundCost:
     """Run a cluster and measure its rounds. Raises OperatorError on timeout or if memory is low."""
-    if (needed := nodes * MB_A_NODE + MB_SPARE) > (free := _available_mb()):
+    if (needed := nodes * MB_PER_NODE + RESERVED_MB) > (free := _available_mb()):
         raise OperatorError(f"skipped: it needs about {needed:,} MB of memory, but {free:,.0f} MB are available")
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, isolation.nothing_left():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, isolation.kill_processes_on_exit():
         plan = ClusterPlan(
             nodes=nodes,
-            base_port=free_base_port(nodes),
-            consensus=PATIENT,
-            rounds=Rounds(interval_s=0.0, deadline_s=ROUND_WITHIN_S, quorum=nodes),
+            base_port=find_free_base_port(nodes),
+            consensus=SLOW_CONSENSUS,
+            rounds=Rounds(interval_s=0.0, deadline_s=ROUND_TIMEOUT_S, quorum=nodes),
             task=task,
-            code=networks.FOLDER,
+            code=networks.CODE_DIR,
             delivery=Delivery() if exchange == "sum" else Delivery(mode=exchange, window_s=0.0),
             privacy=Privacy("sum" if exchange == "sum" else "sealed"),
         )
-        with LocalCluster.running(create_cluster(Path(folder) / "cluster", plan)) as cluster:
-            begins_within = BEGINS_WITHIN_S + BEGINS_WITHIN_S_A_NODE * nodes
-            first = _reached(cluster, WARM_UP_ROUNDS, begins_within + ROUND_WITHIN_S * WARM_UP_ROUNDS)
-            sent, used = isolation.loopback_bytes(), _cpu_s()
-            with isolation.MemoryWatch(every_s=5.0) as memory:
-                last = _reached(cluster, first + rounds, ROUND_WITHIN_S * rounds)
-            done = (last - first) * nodes
-            mb, cpu = (isolation.loopback_bytes() - sent) / 1e6 / done, (_cpu_s() - used) / done
+        with LocalCluster.running(create_cluster(Path(directory) / "cluster", plan)) as cluster:
+            startup_timeout_s = STARTUP_TIMEOUT_S + STARTUP_TIMEOUT_PER_NODE_S * nodes
+            first = _wait_for_version(cluster, WARM_UP_ROUNDS, startup_timeout_s + ROUND_TIMEOUT_S * WARM_UP_ROUNDS)
+            bytes_before, cpu_before = isolation.loopback_bytes(), _cpu_s()
+            with isolation.MemoryMonitor(interval_s=5.0) as memory:
+                last = _wait_for_version(cluster, first + rounds, ROUND_TIMEOUT_S * rounds)
+            node_rounds = (last - first) * nodes
+            mb, cpu = (
+                (isolation.loopback_bytes() - bytes_before) / 1e6 / node_rounds,
+                (_cpu_s() - cpu_before) / node_rounds,
+            )
             lineage = cluster.nodes[0].lineage()[first : last + 1]
-    return Cost(
+    return RoundCost(
         nodes=nodes,
         exchange=exchange,
         round_s=statistics.median(
@@ -155,37 +158,37 @@ def measure(nodes: int, exchange: Exchange, rounds: int, task: TaskSettings) -> 
         mb=mb,
         pss_mb=memory.peak.pss / nodes,
         term=lineage[-1].term,
-        load=isolation.load(),
+        load=isolation.load_average(),
     )
 
 
-def _reached(cluster: LocalCluster, version: int, within_s: float) -> int:
+def _wait_for_version(cluster: LocalCluster, version: int, timeout_s: float) -> int:
     """Wait until a model version is committed; return the latest committed version."""
-    end, seen = time.monotonic() + within_s, None
-    while time.monotonic() < end:
-        time.sleep(POLL_S)
-        if ended := [node for node in cluster.nodes if not node.is_running]:
-            raise OperatorError(f"{ended[0].name} exited:\n{ended[0].last_lines(10)}")
-        if _available_mb() < MB_SPARE / 2:
+    deadline, latest = time.monotonic() + timeout_s, None
+    while time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+        if exited := [node for node in cluster.nodes if not node.is_running]:
+            raise OperatorError(f"{exited[0].name} exited:\n{exited[0].tail_log(10)}")
+        if _available_mb() < RESERVED_MB / 2:
             # Stop before the OOM killer picks a process, which might be another user's.
             raise OperatorError("aborted: the machine is low on memory")
         status = cluster.nodes[0].status()
         if status is None or status.model is None:
             continue
-        if status.model.version != seen:
-            seen = status.model.version
-            _say(f"  version {seen} of {version}")
-        if seen >= version:
-            return seen
-    raise OperatorError(f"version {version} was not committed in {within_s:.0f} s:\n{cluster.nodes[0].last_lines(10)}")
+        if status.model.version != latest:
+            latest = status.model.version
+            _log(f"  version {latest} of {version}")
+        if latest >= version:
+            return latest
+    raise OperatorError(f"version {version} was not committed in {timeout_s:.0f} s:\n{cluster.nodes[0].tail_log(10)}")
 
 
 def _cpu_s() -> float:
     """Return the CPU time of all other processes in the namespace, including that of their exited children."""
     ticks = 0
-    for process in isolation.others():
+    for pid in isolation.other_pids():
         with contextlib.suppress(OSError):  # the process has exited
-            fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             ticks += sum(int(field) for field in fields[11:15])
     return ticks / os.sysconf("SC_CLK_TCK")
 
@@ -195,34 +198,34 @@ def _available_mb() -> float:
     return next(int(line.split()[1]) for line in lines if line.startswith("MemAvailable:")) * 1024 / 1e6
 
 
-def table(costs: Sequence[Cost]) -> str:
+def format_table(costs: Sequence[RoundCost]) -> str:
     """Return the costs as a Markdown table, with the growth for each exchange below its rows."""
     lines = [
         "| nodes | exchange | s/round | CPU s/node | MB/node | PSS/node, MB | last term | load |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for exchange in EXCHANGES:
-        of_one = [cost for cost in costs if cost.exchange == exchange]
+        exchange_costs = [cost for cost in costs if cost.exchange == exchange]
         lines += [
             f"| {cost.nodes} | {exchange} | {cost.round_s:.2f} | {cost.cpu_s:.3f} | {cost.mb:.2f} | {cost.pss_mb:.0f}"
             f" | {cost.term} | {cost.load:.1f} |"
-            for cost in of_one
+            for cost in exchange_costs
         ]
-        if len({cost.nodes for cost in of_one}) > 1:
-            sizes = [float(cost.nodes) for cost in of_one]
+        if len({cost.nodes for cost in exchange_costs}) > 1:
+            sizes = [float(cost.nodes) for cost in exchange_costs]
             growth = (
-                exponent(sizes, figures)
-                for figures in (
-                    [cost.round_s for cost in of_one],
-                    [cost.cpu_s for cost in of_one],
-                    [cost.mb for cost in of_one],
+                fit_exponent(sizes, values)
+                for values in (
+                    [cost.round_s for cost in exchange_costs],
+                    [cost.cpu_s for cost in exchange_costs],
+                    [cost.mb for cost in exchange_costs],
                 )
             )
             lines.append(f"| growth | {exchange} | " + " | ".join(f"nodes^{b:.2f}" for b in growth) + " | | | |")
     return "\n".join(lines)
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 

@@ -27,14 +27,14 @@ import joblib
 import msgspec
 import numpy as np
 
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.settings import Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.shards import Shard
 from appliance.trainer.trainer import Trainer
-from bench.attacks import MEMBERS, aggregate, train
-from bench.evaluation import judged
+from bench.attacks import PARTICIPANTS, aggregate, train
+from bench.evaluation import evaluate_model
 
 Curves = Mapping[str, Sequence[Sequence[float]]]
 """Accuracy of the initial model and after each round, by strategy and seed."""
@@ -51,73 +51,82 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
-    tasks = [load_all(arguments.data, arguments.alpha, arguments.images, seed) for seed in range(arguments.seeds)]
-    settings = {text: parsed(text) for text in arguments.strategies}
-    processes = joblib.Parallel(n_jobs=-1, max_nbytes=None, verbose=10)
-    found = processes(joblib.delayed(run_all)(tasks, *each, arguments.rounds) for each in settings.values())
-    curves = dict(zip(settings, found, strict=True))
+    tasks = [load_tasks(arguments.data, arguments.alpha, arguments.images, seed) for seed in range(arguments.seeds)]
+    settings = {text: parse_strategy(text) for text in arguments.strategies}
+    parallel = joblib.Parallel(n_jobs=-1, max_nbytes=None, verbose=10)
+    results = parallel(joblib.delayed(run_seeds)(tasks, *config, arguments.rounds) for config in settings.values())
+    curves = dict(zip(settings, results, strict=True))
     print(as_markdown(curves))
     if arguments.out is not None:
         arguments.out.write_text(json.dumps({"accuracy_by_round": curves}, indent=2) + "\n", encoding="utf-8")
 
 
-def parsed(text: str) -> tuple[Aggregation, float, bool]:
+def parse_strategy(text: str) -> tuple[Aggregation, float, bool]:
     """Parse ``NAME[,KEY=VALUE...]`` into the aggregation settings, ``proximal`` and ``coarse``.
 
     Raises ValidationError for values that are invalid in a study file.
     """
     name, *pairs = text.split(",")
-    numbers = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs)}
-    proximal, is_coarse = numbers.pop("proximal", 0.0), bool(numbers.pop("coarse", 0))
-    settings = msgspec.convert({"strategy": name, **numbers}, Aggregation)
-    if settings.unused:
-        raise msgspec.ValidationError(f"{', '.join(settings.unused)}: no effect on {name}")
+    options = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs)}
+    proximal, is_coarse = options.pop("proximal", 0.0), bool(options.pop("coarse", 0))
+    settings = msgspec.convert({"strategy": name, **options}, Aggregation)
+    if settings.unused_keys:
+        raise msgspec.ValidationError(f"{', '.join(settings.unused_keys)}: no effect on {name}")
     return settings, proximal, is_coarse
 
 
-def load_all(folder: Path | None, alpha: float, images: int | None, seed: int) -> list[AnnTask]:
+def load_tasks(directory: Path | None, alpha: float, images: int | None, seed: int) -> list[AnnTask]:
     """Return the participants' tasks, with label skew ``alpha`` and at most ``images`` samples each (None: all)."""
-    data = Data("digits" if folder is None else "mnist", folder, shards=MEMBERS, alpha=alpha, seed=seed)
+    data = Data("digits" if directory is None else "mnist", directory, shards=PARTICIPANTS, alpha=alpha, seed=seed)
     with tempfile.TemporaryDirectory() as cache:
-        shards = [datasets.load(msgspec.structs.replace(data, shard=number), Path(cache)) for number in range(MEMBERS)]
+        shards = [
+            datasets.load(msgspec.structs.replace(data, shard=index), Path(cache)) for index in range(PARTICIPANTS)
+        ]
     return [
         AnnTask(Shard(shard.number, shard.training.take(np.arange(len(shard.training))[:images]), shard.held_out))
         for shard in shards
     ]
 
 
-def run_all(
+def run_seeds(
     tasks: Sequence[Sequence[AnnTask]], settings: Aggregation, proximal: float, is_coarse: bool, rounds: int
 ) -> list[list[float]]:
     """Run one strategy with every seed; return the accuracies of each run."""
-    weigh = coarse if is_coarse else int
+    weight_fn = round_down_count if is_coarse else int
     return [
-        run(each, Training(seed=seed, proximal=proximal), settings, rounds, weigh) for seed, each in enumerate(tasks)
+        run(seed_tasks, Training(seed=seed, proximal=proximal), settings, rounds, weight_fn)
+        for seed, seed_tasks in enumerate(tasks)
     ]
 
 
 def run(
-    tasks: Sequence[AnnTask], training: Training, settings: Aggregation, rounds: int, weigh: Callable[[int], int] = int
+    tasks: Sequence[AnnTask],
+    training: Training,
+    settings: Aggregation,
+    rounds: int,
+    weight_fn: Callable[[int], int] = int,
 ) -> list[float]:
     """Return the accuracies of the initial model and after each round."""
-    members = [Trainer(training, task) for task in tasks]
-    model = members[0].initial_model()
-    accuracies = [judged(members, model).accuracy]
+    trainers = [Trainer(training, task) for task in tasks]
+    model = trainers[0].initial_model()
+    accuracies = [evaluate_model(trainers, model).accuracy]
     for round_ in range(1, rounds + 1):
-        trained = [train(member, model, round_) for member in members]
-        updates = [replace(each, samples=weigh(each.samples)) for each in trained]
-        model = aggregate(members[0], settings, model, updates)
-        accuracies.append(judged(members, model).accuracy)
+        trained = [train(trainer, model, round_) for trainer in trainers]
+        updates = [replace(update, samples=weight_fn(update.samples)) for update in trained]
+        model = aggregate(trainers[0], settings, model, updates)
+        accuracies.append(evaluate_model(trainers, model).accuracy)
     return accuracies
 
 
 def as_markdown(curves: Curves) -> str:
     """Return a Markdown table of the median accuracy in percent, after half of the rounds and after the last."""
     rounds = len(next(iter(curves.values()))[0]) - 1
-    shown = sorted({max(1, rounds // 2), rounds})
-    lines = [["strategy", *(f"round {each}" for each in shown)], ["---"] * (len(shown) + 1)]
+    shown_rounds = sorted({max(1, rounds // 2), rounds})
+    lines = [["strategy", *(f"round {round_}" for round_ in shown_rounds)], ["---"] * (len(shown_rounds) + 1)]
     for name, runs in curves.items():
-        lines.append([name, *(f"{100 * statistics.median(run[each] for run in runs):.2f}" for each in shown)])
+        lines.append(
+            [name, *(f"{100 * statistics.median(run[round_] for run in runs):.2f}" for round_ in shown_rounds)]
+        )
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 

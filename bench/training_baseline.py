@@ -34,7 +34,7 @@ from appliance.trainer.trainer import Trainer
 BATCH_SIZE = 64
 VARIANTS = ("plain", "plain-fused", "product")
 
-Train = Callable[[Shard, int], None]
+TrainFn = Callable[[Shard, int], None]
 Result = tuple[str, float]
 
 
@@ -68,23 +68,23 @@ def measure(
 ) -> tuple[dict[str, list[float]], dict[str, int]]:
     """Return each variant's round times, and its peak memory in MB summed over its processes."""
     for shard in range(shards):  # fill the cache first, so that workers don't race to write the same file
-        load(data, cache, shard, shards)
-    teams = {variant: Team(variant, data, cache, shards, processes) for variant in VARIANTS}
+        load_shard(data, cache, shard, shards)
+    pools = {variant: WorkerPool(variant, data, cache, shards, processes) for variant in VARIANTS}
     seconds: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
-    for number in range(rounds + 1):
-        for variant, team in teams.items():
-            took = team.round(number)
-            if number:  # round 0 is a warm-up
-                seconds[variant].append(took)
-    return seconds, {variant: round(team.end()) for variant, team in teams.items()}
+    for round_number in range(rounds + 1):
+        for variant, pool in pools.items():
+            elapsed = pool.train_round(round_number)
+            if round_number:  # round 0 is a warm-up
+                seconds[variant].append(elapsed)
+    return seconds, {variant: round(pool.stop()) for variant, pool in pools.items()}
 
 
-def load(data: Path, cache: Path, shard: int, shards: int) -> Shard:
+def load_shard(data: Path, cache: Path, shard: int, shards: int) -> Shard:
     """Load an MNIST shard. Each shard has its own cache directory, because a cache holds only one shard."""
     return datasets.load(Data(source="mnist", path=data, shard=shard, shards=shards), cache / str(shard))
 
 
-class Team:
+class WorkerPool:
     """Worker processes that train the shards of a round with one variant of the loop; idle between rounds."""
 
     def __init__(self, variant: str, data: Path, cache: Path, shards: int, processes: int) -> None:
@@ -93,7 +93,9 @@ class Team:
         self._tasks: SimpleQueue[tuple[int, int] | None] = context.SimpleQueue()
         self._results: SimpleQueue[Result] = context.SimpleQueue()
         self._workers = [
-            context.Process(target=work, args=(variant, data, cache, shards, self._tasks, self._results), daemon=True)
+            context.Process(
+                target=run_worker, args=(variant, data, cache, shards, self._tasks, self._results), daemon=True
+            )
             for _ in range(processes)
         ]
         for worker in self._workers:
@@ -101,16 +103,16 @@ class Team:
         for _ in self._workers:
             self._results.get()
 
-    def round(self, number: int) -> float:
+    def train_round(self, round_number: int) -> float:
         """Train every shard once; return the elapsed seconds."""
         start = time.perf_counter()
         for shard in range(self._shards):
-            self._tasks.put((number, shard))
+            self._tasks.put((round_number, shard))
         for _ in range(self._shards):
             self._results.get()
         return time.perf_counter() - start
 
-    def end(self) -> float:
+    def stop(self) -> float:
         """Stop the workers and return their peak memory in MB, summed."""
         for _ in self._workers:
             self._tasks.put(None)
@@ -120,7 +122,7 @@ class Team:
         return peak
 
 
-def work(
+def run_worker(
     variant: str,
     data: Path,
     cache: Path,
@@ -129,32 +131,36 @@ def work(
     results: "SimpleQueue[Result]",
 ) -> None:
     """Train the shards from the queue until it yields None."""
-    held = [load(data, cache, shard, shards) for shard in range(shards)]
-    train = product_training(held) if variant == "product" else plain_training(held, fused=variant == "plain-fused")
+    loaded_shards = [load_shard(data, cache, shard, shards) for shard in range(shards)]
+    train = (
+        p2pfl_node_training(loaded_shards)
+        if variant == "product"
+        else plain_training(loaded_shards, fused=variant == "plain-fused")
+    )
     results.put(("ready", 0.0))
     while (task := tasks.get()) is not None:
-        number, shard = task
-        train(held[shard], number)
+        round_number, shard = task
+        train(loaded_shards[shard], round_number)
         results.put(("trained", 0.0))
     results.put(("peak", resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024))
 
 
-def product_training(held: list[Shard]) -> Train:
+def p2pfl_node_training(loaded_shards: list[Shard]) -> TrainFn:
     """Return p2pfl-node's training loop, with weights as safetensors bytes. Its validation set has one sample."""
-    settings, one = Training(batch_size=BATCH_SIZE), np.arange(1)
+    settings, first_sample = Training(batch_size=BATCH_SIZE), np.arange(1)
     trainers = {
-        shard.number: Trainer(settings, AnnTask(Shard(shard.number, shard.training, shard.held_out.take(one))))
-        for shard in held
+        shard.number: Trainer(settings, AnnTask(Shard(shard.number, shard.training, shard.held_out.take(first_sample))))
+        for shard in loaded_shards
     }
-    base, go = trainers[0].initial_model(), threading.Event()
+    base, never_stop = trainers[0].initial_model(), threading.Event()
 
-    def train(shard: Shard, number: int) -> None:
-        trainers[shard.number].train(base, round=number, stop=go)
+    def train(shard: Shard, round_number: int) -> None:
+        trainers[shard.number].train(base, round=round_number, stop=never_stop)
 
     return train
 
 
-def plain_training(held: list[Shard], *, fused: bool) -> Train:
+def plain_training(loaded_shards: list[Shard], *, fused: bool) -> TrainFn:
     """Return a standard training loop: torch.optim.Adam, float32 images in memory, reshuffled each round."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -164,19 +170,19 @@ def plain_training(held: list[Shard], *, fused: bool) -> Train:
             torch.from_numpy(shard.training.images).float() / 255,
             torch.from_numpy(shard.training.labels).long(),
         )
-        for shard in held
+        for shard in loaded_shards
     }
 
-    def train(shard: Shard, number: int) -> None:
+    def train(shard: Shard, round_number: int) -> None:
         network = Ann()
         network.load_state_dict(base)
         optimizer = torch.optim.Adam(network.parameters(), lr=1e-3, fused=fused)
         images, labels = tensors[shard.number]
-        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(number))
+        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(round_number))
         for start in range(0, len(labels), BATCH_SIZE):
-            places = order[start : start + BATCH_SIZE]
+            indices = order[start : start + BATCH_SIZE]
             optimizer.zero_grad()
-            nn.functional.cross_entropy(network(images[places]), labels[places]).backward()  # type: ignore[no-untyped-call]
+            nn.functional.cross_entropy(network(images[indices]), labels[indices]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
 
     return train

@@ -9,11 +9,11 @@ from unittest.mock import patch
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from appliance.cli.main import main
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.crypto.envelope import seal
 from appliance.crypto.envelope.key_pool import RsaKeyPool
 from appliance.crypto.envelope.keys import PrivateKey, RecipientKey
-from appliance.crypto.envelope.stream import TAG, ChunkCipher
+from appliance.crypto.envelope.stream import TAG_BYTES, ChunkCipher
 
 
 @functools.cache
@@ -30,12 +30,12 @@ def _unwrap(_: bytes, __: PrivateKey) -> bytes:
     return bytes(32)
 
 
-def _seal(_: ChunkCipher, __: int, chunk: Content) -> bytes:
-    return bytes(chunk) + bytes(TAG)
+def _seal(_: ChunkCipher, __: int, chunk: BytesLike) -> bytes:
+    return bytes(chunk) + bytes(TAG_BYTES)
 
 
-def _open(_: ChunkCipher, __: int, sealed: Content) -> bytes:
-    return bytes(sealed[:-TAG])
+def _open(_: ChunkCipher, __: int, sealed: BytesLike) -> bytes:
+    return bytes(sealed[:-TAG_BYTES])
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Options of the whole test suite."""
 
+import gc
 import importlib.util
 import signal
 from collections.abc import Generator
@@ -27,6 +28,11 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if config.getoption("--without-torch") and importlib.util.find_spec("torch"):
         raise pytest.UsageError("--without-torch is for an environment without PyTorch, and this one has it")
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise every full garbage collection traverses PyTorch and all collected tests.
+    gc.freeze()
 
 
 def _lacks_torch(config: pytest.Config, failure: object) -> bool:

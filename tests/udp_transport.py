@@ -33,11 +33,11 @@ class PlainLanes(asyncio.DatagramProtocol):
 
     def attach(
         self,
-        heard: Callable[[NodeName, bytes], None],
-        met: Callable[[NodeName], None],
-        parted: Callable[[NodeName], None],
+        on_message: Callable[[NodeName, bytes], None],
+        on_connected: Callable[[NodeName], None],
+        on_disconnected: Callable[[NodeName], None],
     ) -> None:
-        self._heard = heard
+        self._heard = on_message
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         self._members = members

@@ -19,21 +19,28 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.lazy_arrays import Combined, Numbers, Values, Weights, in_memory, parts
-from appliance.aggregation.serialization import Array, Arrays, parse, serialise
+from appliance.aggregation.lazy_arrays import (
+    CombinedArray,
+    LazyArray,
+    LazyFloatArray,
+    Weights,
+    chunk_slices,
+    flatten_arrays,
+)
+from appliance.aggregation.serialization import Array, Arrays, parse, serialize
 from appliance.aggregation.strategy import check_layout
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
 
-SCALES = "__scales__"
+SCALES_TENSOR = "__scales__"
 """Name of the float32 tensor with one scale per tensor, in layout order. No model uses this name."""
 
 _FLOAT32 = np.finfo(np.float32)
 
 
 @dataclass(frozen=True, slots=True)
-class _Form:
+class _Format:
     """The number format of quantized deltas.
 
     Attributes:
@@ -41,14 +48,14 @@ class _Form:
         max_value: the largest absolute value used. For float16 it is the largest power of two, so division is exact.
     """
 
-    word: str
-    type: np.dtype[Any]
-    largest: float
+    dtype_name: str
+    dtype: np.dtype[Any]
+    max_value: float
 
 
-_FORMS: dict[Encoding, _Form] = {
-    "float16": _Form("F16", np.dtype(np.float16), 2.0**15),
-    "int8": _Form("I8", np.dtype(np.int8), 127.0),
+_FORMATS: dict[Encoding, _Format] = {
+    "float16": _Format("F16", np.dtype(np.float16), 2.0**15),
+    "int8": _Format("I8", np.dtype(np.int8), 127.0),
 }
 
 
@@ -56,9 +63,9 @@ def encoded_layout(layout: ModelLayout, encoding: Encoding) -> ModelLayout:
     """Return the layout of an encoded update. Layout and length do not depend on the update's values."""
     if encoding == "float32":
         return layout
-    word = _FORMS[encoding].word
-    values = [TensorLayout(tensor.name, word, tensor.shape) for tensor in layout]
-    scales = TensorLayout(SCALES, "F32", (len(layout),))
+    dtype_name = _FORMATS[encoding].dtype_name
+    values = [TensorLayout(tensor.name, dtype_name, tensor.shape) for tensor in layout]
+    scales = TensorLayout(SCALES_TENSOR, "F32", (len(layout),))
     return tuple(sorted([scales, *values], key=lambda tensor: tensor.name))
 
 
@@ -86,22 +93,22 @@ def encode(
         ValueError: the tensors do not match the layout.
     """
     if encoding == "float32":
-        return serialise(arrays, layout), None
+        return serialize(arrays, layout), None
     check_layout(layout)
-    form = _FORMS[encoding]
+    number_format = _FORMATS[encoding]
     scales = np.empty(len(layout), np.float32)
-    encoded: dict[str, NDArray[Any]] = {SCALES: scales}
-    lost: Arrays = {}
-    for place, tensor in enumerate(layout):
+    encoded: dict[str, NDArray[Any]] = {SCALES_TENSOR: scales}
+    new_residual: Arrays = {}
+    for index, tensor in enumerate(layout):
         name, shape = tensor.name, tensor.shape
-        wanted = _Wanted(arrays[name], base[name], None if residual is None else residual[name])
-        values, scales[place], rest = _rounded(wanted, form)
-        encoded[name], lost[name] = values.reshape(shape), rest.reshape(shape)
-    return serialise(encoded, encoded_layout(layout, encoding)), lost
+        delta = _CorrectedDelta(arrays[name], base[name], None if residual is None else residual[name])
+        values, scales[index], error = _quantize(delta, number_format)
+        encoded[name], new_residual[name] = values.reshape(shape), error.reshape(shape)
+    return serialize(encoded, encoded_layout(layout, encoding)), new_residual
 
 
 @dataclass(frozen=True, slots=True)
-class Encoded:
+class EncodedUpdate:
     """A received update that has passed ``parse_encoded``.
 
     Attributes:
@@ -109,14 +116,14 @@ class Encoded:
         scales: each tensor's scale; empty for ``float32``.
     """
 
-    values: Mapping[str, Values]
+    values: Mapping[str, LazyArray]
     scales: Mapping[str, float]
 
-    def elsewhere(self, move: Callable[[NDArray[Any]], Values]) -> "Encoded":
+    def map_arrays(self, transform: Callable[[NDArray[Any]], LazyArray]) -> "EncodedUpdate":
         """Return a copy with ``transform`` applied to each array, for example to read it from a file instead."""
-        return Encoded({name: move(np.asarray(values)) for name, values in self.values.items()}, self.scales)
+        return EncodedUpdate({name: transform(np.asarray(values)) for name, values in self.values.items()}, self.scales)
 
-    def restored(self, base: Weights) -> dict[str, Numbers]:
+    def decode(self, base: Weights) -> dict[str, LazyFloatArray]:
         """Return the update's weights, which are decoded lazily, chunk by chunk.
 
         Args:
@@ -125,12 +132,12 @@ class Encoded:
         if not self.scales:
             return dict(self.values)
         return {
-            name: Combined(base[name], self.values[name], functools.partial(_sum, scale))
+            name: CombinedArray(base[name], self.values[name], functools.partial(_dequantize, scale))
             for name, scale in self.scales.items()
         }
 
 
-def check(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) -> Encoded:
+def parse_encoded(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) -> EncodedUpdate:
     """Parse and validate an update from another node, without copying it.
 
     Args:
@@ -142,61 +149,61 @@ def check(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) 
         RemoteError: the tensors do not match ``encoded_layout`` exactly, or a scale or a value is out of range.
     """
     if encoding == "float32":
-        return Encoded(in_memory(parse_update(content, layout)), {})
-    form = _FORMS[encoding]
+        return EncodedUpdate(flatten_arrays(parse_update(content, layout)), {})
+    number_format = _FORMATS[encoding]
     encoded: Mapping[str, NDArray[Any]] = parse(content, encoded_layout(layout, encoding))
-    scales = encoded[SCALES]
+    scales = encoded[SCALES_TENSOR]
     if not bool((np.isfinite(scales) & (scales >= 0)).all()):
         raise RemoteError("a scale of the update is negative or not finite")
     for tensor in layout:
-        if not _is_in_range(encoded[tensor.name], form.largest):
-            raise RemoteError(f"the tensor {tensor.name} holds a value beyond {form.largest:g}")
-    return Encoded(
+        if not _is_in_range(encoded[tensor.name], number_format.max_value):
+            raise RemoteError(f"the tensor {tensor.name} holds a value beyond {number_format.max_value:g}")
+    return EncodedUpdate(
         {tensor.name: encoded[tensor.name].reshape(-1) for tensor in layout},
         {tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True)},
     )
 
 
-class _Wanted:
+class _CorrectedDelta:
     """One tensor's delta plus its residual. Computed in float64, so it is finite for all finite float32 inputs."""
 
-    def __init__(self, after: Array, before: Array, residual: Array | None) -> None:
-        if not after.shape == before.shape == (after.shape if residual is None else residual.shape):
+    def __init__(self, trained: Array, base: Array, residual: Array | None) -> None:
+        if not trained.shape == base.shape == (trained.shape if residual is None else residual.shape):
             raise ValueError("the weights, the base and the residual differ in shape")
-        self._after, self.before = after.reshape(-1), before.reshape(-1)
+        self._trained, self.base = trained.reshape(-1), base.reshape(-1)
         self._residual = None if residual is None else residual.reshape(-1)
-        self.count = self._after.size
+        self.size = self._trained.size
 
-    def part(self, part: slice) -> NDArray[np.float64]:
+    def read(self, chunk: slice) -> NDArray[np.float64]:
         """Compute one chunk."""
-        wanted = self._after[part].astype(np.float64)
-        wanted -= self.before[part]
+        delta = self._trained[chunk].astype(np.float64)
+        delta -= self.base[chunk]
         if self._residual is not None:
-            wanted += self._residual[part]
-        return wanted
+            delta += self._residual[chunk]
+        return delta
 
-    def largest(self) -> float:
+    def max_abs(self) -> float:
         """Return the largest absolute value, or 0 for an empty tensor."""
-        return max((float(np.abs(self.part(part)).max()) for part in parts(self.count)), default=0.0)
+        return max((float(np.abs(self.read(chunk)).max()) for chunk in chunk_slices(self.size)), default=0.0)
 
 
-def _rounded(wanted: _Wanted, form: _Form) -> tuple[NDArray[Any], np.float32, Array]:
+def _quantize(delta: _CorrectedDelta, number_format: _Format) -> tuple[NDArray[Any], np.float32, Array]:
     """Return the quantized values, their scale, and the residual."""
-    scale = np.float32(wanted.largest() / form.largest)
+    scale = np.float32(delta.max_abs() / number_format.max_value)
     if scale < _FLOAT32.tiny:
         scale = np.float32(0.0)  # not every CPU can divide by a subnormal, so the whole delta becomes residual
-    values, rest = np.zeros(wanted.count, form.type), np.empty(wanted.count, np.float32)
-    for part in parts(wanted.count):
-        exact, before = wanted.part(part), wanted.before[part]
+    values, residual = np.zeros(delta.size, number_format.dtype), np.empty(delta.size, np.float32)
+    for chunk in chunk_slices(delta.size):
+        exact, base = delta.read(chunk), delta.base[chunk]
         if scale:
             scaled = exact / float(scale)
-            values[part] = np.rint(scaled) if form.type.kind == "i" else scaled
-        sent = _sum(float(scale), before, values[part]).astype(np.float64) - before
-        rest[part] = exact - sent
-    return values, scale, rest
+            values[chunk] = np.rint(scaled) if number_format.dtype.kind == "i" else scaled
+        decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64) - base
+        residual[chunk] = exact - decoded
+    return values, scale, residual
 
 
-def _sum(scale: float, before: NDArray[np.float32], values: NDArray[Any]) -> NDArray[np.float32]:
+def _dequantize(scale: float, base: NDArray[np.float32], values: NDArray[Any]) -> NDArray[np.float32]:
     """Return the base plus the scaled delta, rounded once to float32.
 
     The result is clipped to the float32 range, so it is never infinite. Clipping gives an attacker no advantage: an
@@ -204,10 +211,10 @@ def _sum(scale: float, before: NDArray[np.float32], values: NDArray[Any]) -> NDA
     """
     exact = values.astype(np.float64)
     exact *= scale
-    exact += before
+    exact += base
     return np.clip(exact, _FLOAT32.min, _FLOAT32.max, out=exact).astype(np.float32)
 
 
-def _is_in_range(values: NDArray[Any], largest: float) -> bool:
+def _is_in_range(values: NDArray[Any], limit: float) -> bool:
     """Return whether all values are within +-``limit``. NaN fails, because every comparison with it is false."""
-    return values.size == 0 or bool(-largest <= values.min() and values.max() <= largest)
+    return values.size == 0 or bool(-limit <= values.min() and values.max() <= limit)

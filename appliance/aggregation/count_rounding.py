@@ -8,16 +8,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-def coarse(rows: int) -> int:
+def round_down_count(rows: int) -> int:
     """Round ``rows`` down to one of 0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, ..."""
-    zeros = max(rows.bit_length() - 2, 0)
-    return rows >> zeros << zeros
+    dropped_bits = max(rows.bit_length() - 2, 0)
+    return rows >> dropped_bits << dropped_bits
 
 
-def part_of(rows: int) -> NDArray[np.int64]:
+def subset_indices(rows: int) -> NDArray[np.int64]:
     """Return the sorted indices of ``round_down_count(rows)`` rows, chosen independently of their content.
 
     The subset is always the same. With a fresh sample each time, the mean over many rounds would reveal the row count.
     """
-    chosen: NDArray[np.int64] = np.random.default_rng(0).permutation(rows)[: coarse(rows)]
-    return np.sort(chosen)
+    indices: NDArray[np.int64] = np.random.default_rng(0).permutation(rows)[: round_down_count(rows)]
+    return np.sort(indices)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from appliance.aggregation import score_histograms, wide_integers
 from appliance.aggregation.wide_integers import Digits
 from appliance.common.errors import RemoteError
-from appliance.common.metrics import measured
+from appliance.common.metrics import derive_display_metrics
 from appliance.common.model_metadata import Metrics
 
 MOST_CASES = 10_000_000
@@ -23,10 +23,10 @@ MOST_LOSS = 10**15
 """Maximum absolute loss per sample. A NaN loss is replaced by this value."""
 
 _MILLION = 1_000_000
-_LEVELS = 10
+_CONFIDENCE_BINS = 10
 """Number of equal-width confidence bins for the expected calibration error."""
 _SUM_BYTES, _ROWS_BYTES = 16, 8
-_LEVEL_WIDTH = _MILLION // _LEVELS
+_BIN_WIDTH = _MILLION // _CONFIDENCE_BINS
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -62,15 +62,18 @@ class Counts:
             classes: the number of classes; 0 unless the task is classification.
             metrics: the names of the task's custom metrics.
         """
-        levels = _LEVELS if classes else 0
-        empty = (np.zeros(shape, np.int64) for shape in ((3, classes), (3, levels), score_histograms.shape(classes)))
+        levels = _CONFIDENCE_BINS if classes else 0
+        empty = (
+            np.zeros(shape, np.int64)
+            for shape in ((3, classes), (3, levels), score_histograms.histogram_shape(classes))
+        )
         own = dict.fromkeys(metrics, 0)
         return cls(0, 0, 0, *empty, own=own, defined=dict(own))
 
     @classmethod
     def of(cls, cases: int, right: int, loss: float) -> "Counts":
         """Build the statistics of a task without classes. ``loss`` is the mean loss."""
-        return cls(cases, right, _millionths(loss, cases), *_arrays(cls.none(0)))
+        return cls(cases, right, _total_millionths(loss, cases), *_arrays(cls.none(0)))
 
     @classmethod
     def of_classes(cls, logits: NDArray[np.floating], targets: NDArray[np.int64], right: int, loss: float) -> "Counts":
@@ -83,18 +86,18 @@ class Counts:
             loss: the mean loss.
         """
         cases, classes = logits.shape
-        largest = float(np.finfo(np.float32).max)
-        finite = np.nan_to_num(logits.astype(np.float64), nan=0.0, posinf=largest, neginf=-largest)
+        float32_max = float(np.finfo(np.float32).max)
+        finite = np.nan_to_num(logits.astype(np.float64), nan=0.0, posinf=float32_max, neginf=-float32_max)
         odds, predicted = score_histograms.log_odds(finite), finite.argmax(1)
-        hits = predicted == targets
-        answers = [np.bincount(each, minlength=classes) for each in (targets[hits], predicted, targets)]
+        correct = predicted == targets
+        answers = [np.bincount(values, minlength=classes) for values in (targets[correct], predicted, targets)]
         confidence = np.rint(_MILLION / (1 + np.exp(-odds.max(1)))).astype(np.int64)
-        level = np.minimum(confidence // _LEVEL_WIDTH, _LEVELS - 1)
-        levels = np.zeros((3, _LEVELS), np.int64)
-        for row, each in enumerate((confidence, hits, 1)):
-            np.add.at(levels[row], level, each)
-        histograms = score_histograms.histograms(odds, targets)
-        return cls(cases, right, _millionths(loss, cases), np.array(answers, np.int64), levels, histograms)
+        bin_index = np.minimum(confidence // _BIN_WIDTH, _CONFIDENCE_BINS - 1)
+        levels = np.zeros((3, _CONFIDENCE_BINS), np.int64)
+        for row, values in enumerate((confidence, correct, 1)):
+            np.add.at(levels[row], bin_index, values)
+        histograms = score_histograms.build_histograms(odds, targets)
+        return cls(cases, right, _total_millionths(loss, cases), np.array(answers, np.int64), levels, histograms)
 
     def with_own(self, means: Mapping[str, float], defined: Mapping[str, int] | None = None) -> "Counts":
         """Return a copy with the task's custom metrics, given as means by name.
@@ -102,31 +105,31 @@ class Counts:
         ``defined`` gives the number of samples that each mean is taken over. The default is all samples.
         """
         rows = dict.fromkeys(means, self.cases) if defined is None else dict(defined)
-        own = {name: _millionths(mean, rows[name]) if rows[name] else 0 for name, mean in means.items()}
+        own = {name: _total_millionths(mean, rows[name]) if rows[name] else 0 for name, mean in means.items()}
         return replace(self, own=own, defined=rows)
 
     @classmethod
     def parse(cls, content: bytes, classes: int, metrics: Iterable[str] = ()) -> "Counts":
         """Decode one site's statistics. Raises RemoteError if they are malformed or inconsistent."""
-        none, length = cls.none(classes, metrics), encoded_length(classes)
-        sums_end = length + _SUM_BYTES * len(none.own)
+        template, length = cls.none(classes, metrics), encoded_length(classes)
+        sums_end = length + _SUM_BYTES * len(template.own)
         # Updates stored or sent by commit b76272b lack ``defined``; their metrics are defined for all samples.
-        if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(none.own)):
+        if len(content) not in (sums_end, sums_end + _ROWS_BYTES * len(template.own)):
             raise RemoteError("the evaluation statistics have the wrong length")
-        shapes = [each.shape for each in _arrays(none)]
-        places = range(length, sums_end, _SUM_BYTES)
-        own = {name: _sum_at(place, content) for name, place in zip(none.own, places, strict=True)}
-        loss, rest = _sum_at(0, content), content[_SUM_BYTES:length]
-        wide = np.frombuffer(rest, "<u8", 2 + sum(rows * columns for rows, columns in shapes[:2]))
-        if wide.max() > MOST_CASES * _MILLION:
+        shapes = [array.shape for array in _arrays(template)]
+        offsets = range(length, sums_end, _SUM_BYTES)
+        own = {name: _read_sum(offset, content) for name, offset in zip(template.own, offsets, strict=True)}
+        loss, rest = _read_sum(0, content), content[_SUM_BYTES:length]
+        counters = np.frombuffer(rest, "<u8", 2 + sum(rows * columns for rows, columns in shapes[:2]))
+        if counters.max() > MOST_CASES * _MILLION:
             raise RemoteError("a count is too large")
-        cases, right = wide[:2].tolist()
-        rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(none.own)
-        answers, levels = np.split(wide[2:].astype(np.int64), [3 * classes])
-        histograms = np.frombuffer(rest, "<u4", offset=wide.nbytes).astype(np.int64)
-        arrays = (each.reshape(shape) for each, shape in zip((answers, levels, histograms), shapes, strict=True))
+        cases, right = counters[:2].tolist()
+        rows = np.frombuffer(content[sums_end:], "<u8").tolist() or [cases] * len(template.own)
+        answers, levels = np.split(counters[2:].astype(np.int64), [3 * classes])
+        histograms = np.frombuffer(rest, "<u4", offset=counters.nbytes).astype(np.int64)
+        arrays = (array.reshape(shape) for array, shape in zip((answers, levels, histograms), shapes, strict=True))
         counts = cls(cases, right, loss, *arrays, own=own, defined=dict(zip(own, rows, strict=True)))
-        if problem := _contradiction(counts):
+        if problem := _find_inconsistency(counts):
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
@@ -136,10 +139,10 @@ class Counts:
 
         ``none`` supplies the classes and metric names. Raises RemoteError if the total is inconsistent.
         """
-        wide = 2 + none.answers.size + none.levels.size
-        lengths = _SUM_BYTES, 8 * wide, 4 * none.histograms.size, _SUM_BYTES * len(none.own)
+        counter_count = 2 + none.answers.size + none.levels.size
+        lengths = _SUM_BYTES, 8 * counter_count, 4 * none.histograms.size, _SUM_BYTES * len(none.own)
         loss, numbers, histograms, own, defined = np.split(sums, np.cumsum(lengths) // 2)
-        cases, right, *rest = wide_integers.totals(numbers, 8).tolist()
+        cases, right, *rest = wide_integers.unsigned_totals(numbers, 8).tolist()
         answers, levels = np.split(np.array(rest, np.int64), [none.answers.size])
         counts = cls(
             cases,
@@ -147,11 +150,11 @@ class Counts:
             wide_integers.signed_totals(loss, _SUM_BYTES)[0],
             answers.reshape(none.answers.shape),
             levels.reshape(none.levels.shape),
-            wide_integers.totals(histograms, 4).reshape(none.histograms.shape),
+            wide_integers.unsigned_totals(histograms, 4).reshape(none.histograms.shape),
             own=dict(zip(none.own, wide_integers.signed_totals(own, _SUM_BYTES), strict=True)),
-            defined=dict(zip(none.own, wide_integers.totals(defined, _ROWS_BYTES).tolist(), strict=True)),
+            defined=dict(zip(none.own, wide_integers.unsigned_totals(defined, _ROWS_BYTES).tolist(), strict=True)),
         )
-        if problem := _contradiction(counts, sites):
+        if problem := _find_inconsistency(counts, sites):
             raise RemoteError(f"inconsistent evaluation statistics: {problem}")
         return counts
 
@@ -165,10 +168,10 @@ class Counts:
             raise ValueError(f"counts of {self.classes} and of {other.classes} classes")
         if self.own.keys() != other.own.keys():
             raise ValueError(f"counts with the metrics {[*self.own]} and {[*other.own]}")
-        numbers = (getattr(self, each.name) + getattr(other, each.name) for each in fields(self)[:-2])
+        numbers = (getattr(self, attribute.name) + getattr(other, attribute.name) for attribute in fields(self)[:-2])
         own, defined = (
-            {name: total + more[name] for name, total in sums.items()}
-            for sums, more in ((self.own, other.own), (self.defined, other.defined))
+            {name: total + other_sums[name] for name, total in sums.items()}
+            for sums, other_sums in ((self.own, other.own), (self.defined, other.defined))
         )
         return Counts(*numbers, own=own, defined=defined)
 
@@ -176,7 +179,9 @@ class Counts:
         """Compare by value."""
         if not isinstance(other, Counts):
             return NotImplemented
-        return all(np.array_equal(getattr(self, each.name), getattr(other, each.name)) for each in fields(self))
+        return all(
+            np.array_equal(getattr(self, attribute.name), getattr(other, attribute.name)) for attribute in fields(self)
+        )
 
     __hash__ = None  # type: ignore[assignment]  # compared by value, and arrays are unhashable
 
@@ -192,10 +197,10 @@ class Counts:
         """
         if self.cases > MOST_CASES:
             raise ValueError(f"{self.cases} samples are too many for one site")
-        wide = np.concatenate([[self.cases, self.right], self.answers.ravel(), self.levels.ravel()])
-        loss, *own = (each.to_bytes(_SUM_BYTES, "little", signed=True) for each in (self.loss, *self.own.values()))
+        counters = np.concatenate([[self.cases, self.right], self.answers.ravel(), self.levels.ravel()])
+        loss, *own = (total.to_bytes(_SUM_BYTES, "little", signed=True) for total in (self.loss, *self.own.values()))
         rows = np.array([*self.defined.values()], "<u8").tobytes()
-        return b"".join([loss, wide.astype("<u8").tobytes(), self.histograms.astype("<u4").tobytes(), *own, rows])
+        return b"".join([loss, counters.astype("<u8").tobytes(), self.histograms.astype("<u4").tobytes(), *own, rows])
 
     def metrics(self) -> Metrics | None:
         """Compute the metrics over all samples, or return None if there are no samples."""
@@ -203,20 +208,32 @@ class Counts:
             return None
         accuracy, loss = self.right / self.cases, self.loss / _MILLION / self.cases
         means = {name: total / _MILLION / rows for name, total in self.own.items() if (rows := self.defined[name])}
-        own = measured(means)
+        own = derive_display_metrics(means)
         if not self.classes:
             return Metrics(accuracy, loss, self.cases, own=own)
-        confidence, hits, _ = self.levels
-        error = float(np.abs(confidence / _MILLION - hits).sum() / self.cases)
-        f1 = area = precision = None
+        confidence, correct, _ = self.levels
+        calibration_error = float(np.abs(confidence / _MILLION - correct).sum() / self.cases)
+        f1 = auroc = average_precision = None
         if self.answers[2].all():
-            hit, predicted, actual = self.answers
-            each = 2 * hit / (predicted + actual)
-            f1 = float(each[1] if self.classes == 2 else each.mean())
+            true_positives, predicted, actual = self.answers
+            class_f1 = 2 * true_positives / (predicted + actual)
+            f1 = float(class_f1[1] if self.classes == 2 else class_f1.mean())
             if len(self.histograms):
-                area, precision = np.mean([score_histograms.areas(*pair) for pair in self.histograms], axis=0).tolist()
-        usual = float(self.answers[2].max() / self.cases)
-        return Metrics(accuracy, loss, self.cases, f1, area, precision, min(error, 1.0), own, usual)
+                auroc, average_precision = np.mean(
+                    [score_histograms.curve_areas(*pair) for pair in self.histograms], axis=0
+                ).tolist()
+        majority_baseline = float(self.answers[2].max() / self.cases)
+        return Metrics(
+            accuracy,
+            loss,
+            self.cases,
+            f1,
+            auroc,
+            average_precision,
+            min(calibration_error, 1.0),
+            own,
+            majority_baseline,
+        )
 
 
 @functools.cache
@@ -229,38 +246,38 @@ def _arrays(counts: Counts) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArr
     return counts.answers, counts.levels, counts.histograms
 
 
-def _millionths(loss: float, cases: int) -> int:
+def _total_millionths(mean: float, samples: int) -> int:
     """Return the total loss in millionths, given the mean loss and the number of samples."""
     return (
-        MOST_LOSS * _MILLION * cases
-        if math.isnan(loss)
-        else round(min(max(loss, -MOST_LOSS), MOST_LOSS) * _MILLION * cases)
+        MOST_LOSS * _MILLION * samples
+        if math.isnan(mean)
+        else round(min(max(mean, -MOST_LOSS), MOST_LOSS) * _MILLION * samples)
     )
 
 
-def _sum_at(place: int, content: bytes) -> int:
-    return int.from_bytes(content[place : place + _SUM_BYTES], "little", signed=True)
+def _read_sum(offset: int, content: bytes) -> int:
+    return int.from_bytes(content[offset : offset + _SUM_BYTES], "little", signed=True)
 
 
-def _contradiction(counts: Counts, sites: int = 1) -> str | None:  # noqa: PLR0911 - one return per check
+def _find_inconsistency(counts: Counts, sites: int = 1) -> str | None:  # noqa: PLR0911 - one return per check
     """Name the statistics that are inconsistent, or return None. The caller has ruled out negative counts."""
-    cases = counts.cases
+    samples = counts.cases
     sums = map(abs, (counts.loss, *counts.own.values()))
-    if cases > MOST_CASES * sites or counts.right > cases or max(sums) > MOST_LOSS * _MILLION * cases:
+    if samples > MOST_CASES * sites or counts.right > samples or max(sums) > MOST_LOSS * _MILLION * samples:
         return "samples, correct predictions and loss"
-    if any(rows > cases or (counts.own[name] and not rows) for name, rows in counts.defined.items()):
+    if any(rows > samples or (counts.own[name] and not rows) for name, rows in counts.defined.items()):
         return "custom metrics"
     if not counts.classes:
         return None
-    hit, predicted, actual = counts.answers
-    if (hit > np.minimum(predicted, actual)).any() or not predicted.sum() == actual.sum() == cases:
+    true_positives, predicted, actual = counts.answers
+    if (true_positives > np.minimum(predicted, actual)).any() or not predicted.sum() == actual.sum() == samples:
         return "predictions by class"
-    confidence, hits, level = counts.levels
-    if (hits > level).any() or level.sum() != cases or hits.sum() != hit.sum():
+    confidence, correct, bin_sizes = counts.levels
+    if (correct > bin_sizes).any() or bin_sizes.sum() != samples or correct.sum() != true_positives.sum():
         return "predictions by confidence"
-    lowest = np.arange(_LEVELS) * _LEVEL_WIDTH * level
-    if (confidence < lowest).any() or (confidence > lowest + _LEVEL_WIDTH * level).any():
+    lowest = np.arange(_CONFIDENCE_BINS) * _BIN_WIDTH * bin_sizes
+    if (confidence < lowest).any() or (confidence > lowest + _BIN_WIDTH * bin_sizes).any():
         return "confidence"
     scored = actual[counts.classes - len(counts.histograms) :]
     by_score = counts.histograms.sum(2)
-    return None if np.array_equal(by_score, np.stack([scored, cases - scored], 1)) else "samples by score"
+    return None if np.array_equal(by_score, np.stack([scored, samples - scored], 1)) else "samples by score"

@@ -22,22 +22,22 @@ class Distance:
 
     norm: float
     relative: float
-    largest: float
+    max_abs: float
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class ModelComparison:
     """Per-tensor and overall distances of two models, and the cosine similarity of their flattened weights.
 
     The cosine similarity is NaN if either model is all zeros.
     """
 
     tensors: dict[str, Distance]
-    whole: Distance
+    overall: Distance
     cosine: float
 
 
-def difference(a: _Weights, b: _Weights) -> Difference:
+def compare_models(a: _Weights, b: _Weights) -> ModelComparison:
     """Compare two models one tensor at a time, accumulating in float64.
 
     Raises:
@@ -46,19 +46,23 @@ def difference(a: _Weights, b: _Weights) -> Difference:
     if {name: array.shape for name, array in a.items()} != {name: array.shape for name, array in b.items()}:
         raise ValueError("the two models do not have the same tensors")
     tensors: dict[str, Distance] = {}
-    changed, former, later, product, largest = 0.0, 0.0, 0.0, 0.0, 0.0
+    delta_squares, a_squares, b_squares, dot, max_abs = 0.0, 0.0, 0.0, 0.0, 0.0
     for name in sorted(a):
         x, y = (array.astype(np.float64).ravel() for array in (a[name], b[name]))
-        step = y - x
-        squares = float(step @ step)
-        tensors[name] = _distance(squares, float(x @ x), float(np.abs(step).max(initial=0.0)))
-        changed, former, later = changed + squares, former + float(x @ x), later + float(y @ y)
-        product, largest = product + float(x @ y), max(largest, tensors[name].largest)
-    scale = math.sqrt(former) * math.sqrt(later)
-    return Difference(tensors, _distance(changed, former, largest), product / scale if scale else math.nan)
+        delta = y - x
+        squares = float(delta @ delta)
+        tensors[name] = _distance(squares, float(x @ x), float(np.abs(delta).max(initial=0.0)))
+        delta_squares, a_squares, b_squares = (
+            delta_squares + squares,
+            a_squares + float(x @ x),
+            b_squares + float(y @ y),
+        )
+        dot, max_abs = dot + float(x @ y), max(max_abs, tensors[name].max_abs)
+    scale = math.sqrt(a_squares) * math.sqrt(b_squares)
+    return ModelComparison(tensors, _distance(delta_squares, a_squares, max_abs), dot / scale if scale else math.nan)
 
 
-def _distance(changed: float, former: float, largest: float) -> Distance:
-    norm, size = math.sqrt(changed), math.sqrt(former)
-    relative = norm / size if size else (math.inf if norm else 0.0)
-    return Distance(norm, relative, largest)
+def _distance(delta_squares: float, a_squares: float, max_abs: float) -> Distance:
+    norm, a_norm = math.sqrt(delta_squares), math.sqrt(a_squares)
+    relative = norm / a_norm if a_norm else (math.inf if norm else 0.0)
+    return Distance(norm, relative, max_abs)

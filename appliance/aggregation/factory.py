@@ -5,7 +5,7 @@ from collections.abc import Callable
 from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.fedopt import FedAdam, FedAvgM, FedYogi
 from appliance.aggregation.krum import Krum
-from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.norm_clipping import NormClipping
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.strategy import Strategy
@@ -25,7 +25,7 @@ _SERVER_OPTIMIZERS: dict[str, Callable[[ModelLayout, Aggregation, Arrays], Strat
 }
 
 
-def strategy_for(settings: Aggregation, layout: ModelLayout, base: Callable[[], Arrays]) -> Strategy:
+def create_strategy(settings: Aggregation, layout: ModelLayout, base: Callable[[], Arrays]) -> Strategy:
     """Create the strategy for one round.
 
     Args:
@@ -40,6 +40,6 @@ def strategy_for(settings: Aggregation, layout: ModelLayout, base: Callable[[], 
         case "median" | "trimmed-mean" | "krum":
             return _ROBUST[settings.strategy](layout, settings.attackers)
         case "norm-clipping":
-            return NormClipping(layout, settings.attackers, in_memory(base()))
+            return NormClipping(layout, settings.attackers, flatten_arrays(base()))
         case "fedavgm" | "fedadam" | "fedyogi":
             return _SERVER_OPTIMIZERS[settings.strategy](layout, settings, base())

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.lazy_arrays import Weights, parts
-from appliance.aggregation.serialization import Array, Arrays, count_of
+from appliance.aggregation.lazy_arrays import Weights, chunk_slices
+from appliance.aggregation.serialization import Array, Arrays, element_count
 from appliance.aggregation.strategy import check_layout, check_update
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 
@@ -28,17 +28,17 @@ class FedAvg:
 
     def result(self) -> Arrays:
         """Return the weighted mean as float32 tensors. Raises ValueError if no update was added."""
-        return {tensor.name: self.mean_of(tensor) for tensor in self._layout}
+        return {tensor.name: self.tensor_mean(tensor) for tensor in self._layout}
 
-    def mean_of(self, tensor: TensorLayout) -> Array:
+    def tensor_mean(self, tensor: TensorLayout) -> Array:
         """Return the weighted mean of one tensor. Raises ValueError if no update was added."""
         if not self._updates:
             raise ValueError("no update was added")
-        mean = np.empty(count_of(tensor), np.float32)
+        mean = np.empty(element_count(tensor), np.float32)
         samples = sum(samples for _, samples in self._updates)
-        for part in parts(mean.size):
-            terms = ((update[tensor.name][part], weight) for update, weight in self._updates)
-            mean[part] = _exact_sum(terms, part.stop - part.start) / samples
+        for chunk in chunk_slices(mean.size):
+            terms = ((update[tensor.name][chunk], weight) for update, weight in self._updates)
+            mean[chunk] = _exact_sum(terms, chunk.stop - chunk.start) / samples
         return mean.reshape(tensor.shape)
 
 
@@ -57,9 +57,9 @@ def _exact_sum(terms: Iterable[tuple[NDArray[np.float32], int]], count: int) -> 
     for values, weight in terms:
         term = values.astype(np.float64)
         term *= weight
-        grown = total + term
-        seen = grown - total
-        error += (total - (grown - seen)) + (term - seen)
-        total = grown
+        new_total = total + term
+        rounded_term = new_total - total
+        error += (total - (new_total - rounded_term)) + (term - rounded_term)
+        total = new_total
     total += error
     return total

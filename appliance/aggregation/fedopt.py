@@ -26,16 +26,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import Weights, parts
+from appliance.aggregation.lazy_arrays import Weights, chunk_slices
 from appliance.aggregation.serialization import Array, Arrays, Moment, has_state, state_name
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 from appliance.common.settings import Aggregation
 
-_Numbers = NDArray[np.float64]
+_Float64Array = NDArray[np.float64]
 
-_LARGEST = float(np.finfo(np.float32).max)
-_MEASURED = ("running_mean", "running_var")
+_FLOAT32_MAX = float(np.finfo(np.float32).max)
+_BATCH_NORM_STATISTICS = ("running_mean", "running_var")
 
 
 class _ServerOptimizer(ABC):
@@ -52,7 +52,7 @@ class _ServerOptimizer(ABC):
         self._layout = layout
         self._settings = settings
         self._base = base
-        self._goes_on = has_state(base, self.moments, layout) and all(
+        self._has_valid_state = has_state(base, self.moments, layout) and all(
             is_finite(values) and (moment == "first" or values.min(initial=0.0) >= 0.0)
             for moment in self.moments
             for values in (base[state_name(moment, tensor.name)] for tensor in layout)
@@ -67,31 +67,33 @@ class _ServerOptimizer(ABC):
         result: Arrays = {}
         for tensor in self._layout:
             before = [self._base[tensor.name], *(self._moment(moment, tensor) for moment in self.moments)]
-            mean = self._mean.mean_of(tensor)
-            after = [mean, *before[1:]] if tensor.name.endswith(_MEASURED) else self._stepped(mean, before)
+            mean = self._mean.tensor_mean(tensor)
+            after = (
+                [mean, *before[1:]] if tensor.name.endswith(_BATCH_NORM_STATISTICS) else self._apply_step(mean, before)
+            )
             names = [tensor.name, *(state_name(moment, tensor.name) for moment in self.moments)]
             result.update(zip(names, after, strict=True))
         return result
 
     def _moment(self, moment: Moment, tensor: TensorLayout) -> Array:
-        if self._goes_on:
+        if self._has_valid_state:
             return self._base[state_name(moment, tensor.name)]
-        beginning = 0.0 if moment == "first" else self._settings.tau**2
-        return np.broadcast_to(np.float32(beginning), tensor.shape)
+        initial = 0.0 if moment == "first" else self._settings.tau**2
+        return np.broadcast_to(np.float32(initial), tensor.shape)
 
-    def _stepped(self, mean: Array, before: list[Array]) -> list[Array]:
+    def _apply_step(self, mean: Array, before: list[Array]) -> list[Array]:
         """Return a tensor and its moments after the step, as float32, given their values ``before`` it."""
         after = [np.empty(mean.size, np.float32) for _ in before]
         flat_mean, flat = mean.reshape(-1), [values.reshape(-1) for values in before]
-        for part in parts(mean.size):
-            model, *moments = (values[part].astype(np.float64) for values in flat)
-            step, *moments = self._step(flat_mean[part] - model, *moments)
+        for chunk in chunk_slices(mean.size):
+            model, *moments = (values[chunk].astype(np.float64) for values in flat)
+            step, *moments = self._step(flat_mean[chunk] - model, *moments)
             for target, values in zip(after, (model + step, *moments), strict=True):
-                target[part] = np.clip(values, -_LARGEST, _LARGEST)
+                target[chunk] = np.clip(values, -_FLOAT32_MAX, _FLOAT32_MAX)
         return [values.reshape(mean.shape) for values in after]
 
     @abstractmethod
-    def _step(self, change: _Numbers, *moments: _Numbers) -> tuple[_Numbers, ...]:
+    def _step(self, delta: _Float64Array, *moments: _Float64Array) -> tuple[_Float64Array, ...]:
         """Return the step to add to the model, and the new moments, given the mean delta."""
 
 
@@ -100,9 +102,9 @@ class FedAvgM(_ServerOptimizer):
 
     moments = ("first",)
 
-    def _step(self, change: _Numbers, *moments: _Numbers) -> tuple[_Numbers, ...]:
-        first = self._settings.momentum * moments[0] + change
-        return self._settings.server_step * first, first
+    def _step(self, delta: _Float64Array, *moments: _Float64Array) -> tuple[_Float64Array, ...]:
+        first = self._settings.momentum * moments[0] + delta
+        return self._settings.effective_server_learning_rate * first, first
 
 
 class FedAdam(_ServerOptimizer):
@@ -110,18 +112,18 @@ class FedAdam(_ServerOptimizer):
 
     moments = ("first", "second")
 
-    def _step(self, change: _Numbers, *moments: _Numbers) -> tuple[_Numbers, ...]:
+    def _step(self, delta: _Float64Array, *moments: _Float64Array) -> tuple[_Float64Array, ...]:
         settings, (first, second) = self._settings, moments
-        first = settings.momentum * first + (1 - settings.momentum) * change
-        second = self._second(second, np.square(change))
-        return settings.server_step * first / (np.sqrt(second) + settings.tau), first, second
+        first = settings.momentum * first + (1 - settings.momentum) * delta
+        second = self._update_second_moment(second, np.square(delta))
+        return settings.effective_server_learning_rate * first / (np.sqrt(second) + settings.tau), first, second
 
-    def _second(self, second: _Numbers, square: _Numbers) -> _Numbers:
-        return self._settings.second_momentum * second + (1 - self._settings.second_momentum) * square
+    def _update_second_moment(self, second: _Float64Array, squared_delta: _Float64Array) -> _Float64Array:
+        return self._settings.second_momentum * second + (1 - self._settings.second_momentum) * squared_delta
 
 
 class FedYogi(FedAdam):
     """FedAdam with an additive update of the second moment, whose decrease is bounded by the squared delta."""
 
-    def _second(self, second: _Numbers, square: _Numbers) -> _Numbers:
-        return second - (1 - self._settings.second_momentum) * square * np.sign(second - square)
+    def _update_second_moment(self, second: _Float64Array, squared_delta: _Float64Array) -> _Float64Array:
+        return second - (1 - self._settings.second_momentum) * squared_delta * np.sign(second - squared_delta)

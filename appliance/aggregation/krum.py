@@ -12,7 +12,7 @@ import math
 from appliance.aggregation.fedavg import FedAvg
 from appliance.aggregation.lazy_arrays import Weights
 from appliance.aggregation.serialization import Arrays
-from appliance.aggregation.strategy import HeldUpdates, squared_distances
+from appliance.aggregation.strategy import UpdateBuffer, squared_distances
 from appliance.common.model_metadata import ModelLayout
 
 
@@ -21,7 +21,7 @@ class Krum:
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f. At least 2f + 3 updates are required."""
-        self._updates = HeldUpdates(layout, 2 * attackers + 3)
+        self._updates = UpdateBuffer(layout, 2 * attackers + 3)
         self._attackers = attackers
 
     def add(self, update: Weights, samples: int) -> None:
@@ -30,16 +30,16 @@ class Krum:
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        held, layout = self._updates.in_order(), self._updates.layout
-        chosen = len(held) - self._attackers - 2
-        squares: list[list[float]] = [[] for _ in held]
-        distances = squared_distances([update.weights for update in held], layout)
-        for (one, other), square in distances.items():
-            squares[one].append(square)
-            squares[other].append(square)
-        scores = [math.fsum(sorted(each)[:chosen]) for each in squares]
+        updates, layout = self._updates.sorted_by_digest(), self._updates.layout
+        keep = len(updates) - self._attackers - 2
+        squares: list[list[float]] = [[] for _ in updates]
+        distances = squared_distances([update.weights for update in updates], layout)
+        for (i, j), square in distances.items():
+            squares[i].append(square)
+            squares[j].append(square)
+        scores = [math.fsum(sorted(row)[:keep]) for row in squares]
         mean = FedAvg(layout)
         # The sort is stable, so ties are broken by the updates' digests.
-        for best in sorted(range(len(held)), key=scores.__getitem__)[:chosen]:
-            mean.add(held[best].weights, 1)
+        for best in sorted(range(len(updates)), key=scores.__getitem__)[:keep]:
+            mean.add(updates[best].weights, 1)
         return mean.result()

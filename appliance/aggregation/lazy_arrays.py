@@ -8,28 +8,28 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array
 
-AT_ONCE = 1 << 15
+CHUNK_SIZE = 1 << 15
 """Elements per chunk. It bounds float64 temporaries to 256 KiB each, which fits in the CPU cache."""
 
 
-class Values(Protocol):
+class LazyArray(Protocol):
     """An immutable one-dimensional array of any dtype that is read by slicing. A flat NumPy array qualifies."""
 
     def __len__(self) -> int:
         """Return the number of elements."""
 
-    def __getitem__(self, part: slice, /) -> NDArray[Any]:
+    def __getitem__(self, chunk: slice, /) -> NDArray[Any]:
         """Read a slice from ``chunk_slices``, or a part of one. The result has shape (stop - start,)."""
 
 
-class Numbers(Values, Protocol):
+class LazyFloatArray(LazyArray, Protocol):
     """A ``LazyArray`` of float32."""
 
-    def __getitem__(self, part: slice, /) -> NDArray[np.float32]:
+    def __getitem__(self, chunk: slice, /) -> NDArray[np.float32]:
         """See ``LazyArray``."""
 
 
-class Combined:
+class CombinedArray:
     """An array that is computed on access from a base array and an update.
 
     Args:
@@ -37,7 +37,10 @@ class Combined:
     """
 
     def __init__(
-        self, base: Numbers, update: Values, combine: Callable[[NDArray[np.float32], NDArray[Any]], NDArray[np.float32]]
+        self,
+        base: LazyFloatArray,
+        update: LazyArray,
+        combine: Callable[[NDArray[np.float32], NDArray[Any]], NDArray[np.float32]],
     ) -> None:
         self._base = base
         self._update = update
@@ -46,19 +49,19 @@ class Combined:
     def __len__(self) -> int:
         return len(self._update)
 
-    def __getitem__(self, part: slice, /) -> NDArray[np.float32]:
-        return self._combine(self._base[part], self._update[part])
+    def __getitem__(self, chunk: slice, /) -> NDArray[np.float32]:
+        return self._combine(self._base[chunk], self._update[chunk])
 
 
-Weights = Mapping[str, Numbers]
+Weights = Mapping[str, LazyFloatArray]
 """A model's flattened tensors, by name."""
 
 
-def in_memory(arrays: Mapping[str, Array]) -> dict[str, Array]:
+def flatten_arrays(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Flatten each array. Contiguous arrays are not copied."""
     return {name: array.reshape(-1) for name, array in arrays.items()}
 
 
-def parts(count: int, at_once: int = AT_ONCE) -> Iterator[slice]:
+def chunk_slices(count: int, chunk_size: int = CHUNK_SIZE) -> Iterator[slice]:
     """Yield consecutive slices of at most ``chunk_size`` elements that cover ``count`` elements."""
-    return (slice(start, min(start + at_once, count)) for start in range(0, count, at_once))
+    return (slice(start, min(start + chunk_size, count)) for start in range(0, count, chunk_size))

@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import Combined, Weights
+from appliance.aggregation.lazy_arrays import CombinedArray, Weights
 from appliance.aggregation.serialization import Arrays
-from appliance.aggregation.strategy import HeldUpdates, squared_distances
+from appliance.aggregation.strategy import UpdateBuffer, squared_distances
 from appliance.common.model_metadata import ModelLayout
 
 
@@ -27,7 +27,7 @@ class NormClipping:
 
     def __init__(self, layout: ModelLayout, attackers: int, base: Weights) -> None:
         """``base`` is the round's base model. More than 2 * ``attackers`` updates are required."""
-        self._updates = HeldUpdates(layout, 2 * attackers + 1)
+        self._updates = UpdateBuffer(layout, 2 * attackers + 1)
         self._base = base
 
     def add(self, update: Weights, samples: int) -> None:
@@ -36,25 +36,25 @@ class NormClipping:
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        held, layout = self._updates.in_order(), self._updates.layout
-        norms = [math.sqrt(squared_distances([update.weights, self._base], layout)[0, 1]) for update in held]
+        updates, layout = self._updates.sorted_by_digest(), self._updates.layout
+        norms = [math.sqrt(squared_distances([update.weights, self._base], layout)[0, 1]) for update in updates]
         bound = median_low(norms)
-        most_weight = median_low(update.samples for update in held)
+        max_weight = median_low(update.samples for update in updates)
         mean = FedAvg(layout)
-        for update, norm in zip(held, norms, strict=True):
-            weights = update.weights if norm <= bound else self._scaled(update.weights, bound / norm)
-            mean.add(weights, min(update.samples, most_weight))
+        for update, norm in zip(updates, norms, strict=True):
+            weights = update.weights if norm <= bound else self._clip(update.weights, bound / norm)
+            mean.add(weights, min(update.samples, max_weight))
         return mean.result()
 
-    def _scaled(self, update: Weights, scale: float) -> Weights:
-        combine = functools.partial(_nearer, scale)
-        return {name: Combined(self._base[name], numbers, combine) for name, numbers in update.items()}
+    def _clip(self, update: Weights, scale: float) -> Weights:
+        combine = functools.partial(_scale_delta, scale)
+        return {name: CombinedArray(self._base[name], values, combine) for name, values in update.items()}
 
 
-def _nearer(scale: float, base: NDArray[np.float32], update: NDArray[np.float32]) -> NDArray[np.float32]:
+def _scale_delta(scale: float, base: NDArray[np.float32], update: NDArray[np.float32]) -> NDArray[np.float32]:
     """Return ``base + scale * (update - base)``, for a ``scale`` below 1."""
-    moved = update.astype(np.float64)
-    moved -= base
-    moved *= scale
-    moved += base
-    return moved.astype(np.float32)
+    result = update.astype(np.float64)
+    result -= base
+    result *= scale
+    result += base
+    return result.astype(np.float32)

@@ -10,22 +10,22 @@ Bins are narrowest at chance level and widen on both sides. They cover the whole
 import numpy as np
 from numpy.typing import NDArray
 
-_MOST_CLASSES = 100
+_MAX_CLASSES = 100
 """Tasks with more classes get no histograms, which would be larger than many models."""
-_BINS, _LEAST_BINS = 5000, 200
+_TOTAL_BINS, _MIN_BINS = 5000, 200
 """Total bins across all classes, and the minimum per class. With 5,000 bins, the areas are accurate to 0.001 if 20 of
 10,000 samples are positive.
 """
 _SCALE = 2.0
 """Distance from chance level, in log-odds, at which bins are 2.8 times as wide."""
-_STEPS = 8
+_SUB_BINS = 8
 """Number of sub-bins over which the count of a bin is interpolated."""
 
 
-def shape(classes: int) -> tuple[int, int, int]:
+def histogram_shape(classes: int) -> tuple[int, int, int]:
     """Return (scored classes, 2, bins); axis 1 is positives and negatives. Binary tasks score only class 1."""
-    scored = 1 if classes == 2 else classes if classes <= _MOST_CLASSES else 0
-    return scored, 2, max(_BINS // scored, _LEAST_BINS) if scored else 0
+    scored = 1 if classes == 2 else classes if classes <= _MAX_CLASSES else 0
+    return scored, 2, max(_TOTAL_BINS // scored, _MIN_BINS) if scored else 0
 
 
 def log_odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -43,7 +43,7 @@ def log_odds(logits: NDArray[np.float64]) -> NDArray[np.float64]:
     return odds
 
 
-def histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> NDArray[np.int64]:
+def build_histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return integer histograms of shape ``histogram_shape(classes)``, in order of ascending score.
 
     Args:
@@ -51,49 +51,51 @@ def histograms(odds: NDArray[np.float64], targets: NDArray[np.int64]) -> NDArray
         targets: the true labels, [samples].
     """
     classes = odds.shape[1]
-    scored, sides, bins = shape(classes)
-    counts, guess = np.zeros((scored, sides, bins), np.int64), np.log(classes - 1)
-    for place in range(scored):
-        of = classes - 1 if scored == 1 else place
-        at = _bins(odds[:, of] + guess, bins)
-        for side, chosen in enumerate((targets == of, targets != of)):
-            counts[place, side] = np.bincount(at[chosen], minlength=bins)
+    scored, sides, bins = histogram_shape(classes)
+    counts, chance_offset = np.zeros((scored, sides, bins), np.int64), np.log(classes - 1)
+    for index in range(scored):
+        label = classes - 1 if scored == 1 else index
+        bin_indices = _bin_indices(odds[:, label] + chance_offset, bins)
+        for side, selected in enumerate((targets == label, targets != label)):
+            counts[index, side] = np.bincount(bin_indices[selected], minlength=bins)
     return counts
 
 
-def areas(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> tuple[float, float]:
+def curve_areas(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> tuple[float, float]:
     """Return the AUROC and the average precision. Both histograms must be non-empty."""
-    cases = np.pad((positives + negatives).astype(np.float64), 1)
+    samples = np.pad((positives + negatives).astype(np.float64), 1)
     # Treat an isolated peak as tied scores, which form one threshold. A smooth distribution also fills adjacent bins.
-    equal = cases[1:-1] > 4 * (cases[:-2] + cases[2:]) + 16
-    positive, negative = _refined(positives, equal), _refined(negatives, equal)
-    found, mistaken = positive.cumsum(), negative.cumsum()
-    below = negative.sum() - mistaken + negative / 2
+    is_tied = samples[1:-1] > 4 * (samples[:-2] + samples[2:]) + 16
+    positive, negative = _interpolate(positives, is_tied), _interpolate(negatives, is_tied)
+    true_positives, false_positives = positive.cumsum(), negative.cumsum()
+    negatives_below = negative.sum() - false_positives + negative / 2
     # The 0.5 counts the positive sample itself, so the precision at the top-ranked sample is 1/1.
-    reached = found - positive / 2 + 0.5
-    between = reached / (reached + mistaken - negative / 2)
-    at_end = found / np.maximum(found + mistaken, 1.0)
-    precision = np.where(np.repeat(equal[::-1], _STEPS), at_end, between)
+    positive_rank = true_positives - positive / 2 + 0.5
+    interpolated_precision = positive_rank / (positive_rank + false_positives - negative / 2)
+    tied_precision = true_positives / np.maximum(true_positives + false_positives, 1.0)
+    precision = np.where(np.repeat(is_tied[::-1], _SUB_BINS), tied_precision, interpolated_precision)
     total = positive.sum()
-    return _share((positive * below).sum() / total / negative.sum()), _share((positive * precision).sum() / total)
+    return _clamp_to_unit((positive * negatives_below).sum() / total / negative.sum()), _clamp_to_unit(
+        (positive * precision).sum() / total
+    )
 
 
-def _bins(values: NDArray[np.float64], bins: int) -> NDArray[np.int64]:
-    place = np.copysign(1 - 1 / np.sqrt(1 + np.abs(values) / _SCALE), values)
-    return np.minimum((place + 1) / 2 * bins, bins - 1).astype(np.int64)
+def _bin_indices(values: NDArray[np.float64], bins: int) -> NDArray[np.int64]:
+    position = np.copysign(1 - 1 / np.sqrt(1 + np.abs(values) / _SCALE), values)
+    return np.minimum((position + 1) / 2 * bins, bins - 1).astype(np.int64)
 
 
-def _refined(counts: NDArray[np.int64], equal: NDArray[np.bool_]) -> NDArray[np.float64]:
+def _interpolate(counts: NDArray[np.int64], is_tied: NDArray[np.bool_]) -> NDArray[np.float64]:
     """Split bins into sub-bins by linear interpolation between their neighbours, in order of descending score."""
     padded = np.pad(counts.astype(np.float64), 1)
     slope = np.clip((padded[2:] - padded[:-2]) / 2 / np.maximum(padded[1:-1], 1.0), -2, 2)
-    places = (np.arange(_STEPS) + 0.5) / _STEPS - 0.5
-    parts = counts[:, None] / _STEPS * (1 + slope[:, None] * places)
-    parts[equal] = 0
-    parts[equal, -1] = counts[equal]
-    return parts.ravel()[::-1]
+    offsets = (np.arange(_SUB_BINS) + 0.5) / _SUB_BINS - 0.5
+    sub_bins = counts[:, None] / _SUB_BINS * (1 + slope[:, None] * offsets)
+    sub_bins[is_tied] = 0
+    sub_bins[is_tied, -1] = counts[is_tied]
+    return sub_bins.ravel()[::-1]
 
 
-def _share(value: float) -> float:
+def _clamp_to_unit(value: float) -> float:
     """Clamp a value to [0, 1], which rounding errors may have left."""
     return min(max(float(value), 0.0), 1.0)

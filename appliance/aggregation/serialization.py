@@ -31,8 +31,8 @@ Arrays = dict[str, Array]
 
 _DTYPES: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "F16": np.dtype("<f2"), "I8": np.dtype("i1")}
 """Keyed by safetensors dtype name. Models use F32; the others occur in compressed updates."""
-_PREFIX = 8
-MOST_HEADER_BYTES = 16 * 2**20
+_LENGTH_BYTES = 8
+MAX_HEADER_BYTES = 16 * 2**20
 """Header limit for models from this site's own trainer; enough for 100,000 tensors."""
 _METADATA = "__metadata__"
 _Offset = Annotated[int, Meta(ge=0, lt=2**53)]
@@ -48,11 +48,11 @@ _decoder: msgspec.json.Decoder[dict[str, msgspec.Raw]] = msgspec.json.Decoder(di
 _entry_decoder: msgspec.json.Decoder[_Entry] = msgspec.json.Decoder(_Entry)
 
 
-Facts = Mapping[str, str]
+Metadata = Mapping[str, str]
 """The string metadata in a safetensors header."""
 
 
-def serialise(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, facts: Facts | None = None) -> bytes:
+def serialize(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Serialize tensors to safetensors bytes. The same arrays give the same bytes on every node.
 
     Args:
@@ -65,9 +65,9 @@ def serialise(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, facts: Fa
     """
     if len(arrays) != len(layout):
         raise ValueError(f"got {len(arrays)} tensors, but the layout has {len(layout)}")
-    views = [_bytes_of(arrays[tensor.name], tensor) for tensor in layout]
-    header = _header(layout, facts)
-    return join([header, *views], len(header) + size_of(layout))
+    views = [_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout]
+    header = _encode_header(layout, metadata)
+    return join([header, *views], len(header) + data_size(layout))
 
 
 def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
@@ -83,7 +83,7 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
         RemoteError: the content is malformed or matches no layout. The reason never quotes the content.
     """
     entries, start = _read_header(content, layouts)
-    layout = next((each for each in layouts if len(each) == len(entries)), layouts[0])
+    layout = next((candidate for candidate in layouts if len(candidate) == len(entries)), layouts[0])
     if missing := [tensor.name for tensor in layout if tensor.name not in entries]:
         raise RemoteError(f"the model lacks the tensor {missing[0]}")
     if len(entries) > len(layout):
@@ -93,19 +93,19 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
     _check_coverage(entries, len(content) - start)
     return {
         tensor.name: np.frombuffer(
-            content, _DTYPES[tensor.dtype], count_of(tensor), start + entries[tensor.name].data_offsets[0]
+            content, _DTYPES[tensor.dtype], element_count(tensor), start + entries[tensor.name].data_offsets[0]
         ).reshape(tensor.shape)
         for tensor in layout
     }
 
 
-def layout_of(content: bytes | memoryview) -> ModelLayout:
+def read_layout(content: bytes | memoryview) -> ModelLayout:
     """Read a model's layout from its header, without touching the tensor data.
 
     Raises:
         RemoteError: the content is not a model of float32 tensors, or is truncated.
     """
-    entries, start = _entries(content, MOST_HEADER_BYTES)
+    entries, start = _parse_entries(content, MAX_HEADER_BYTES)
     layout = tuple(TensorLayout(name, "F32", entries[name].shape) for name in sorted(entries))
     for tensor in layout:
         _check_entry(entries[tensor.name], tensor)
@@ -113,43 +113,43 @@ def layout_of(content: bytes | memoryview) -> ModelLayout:
     return layout
 
 
-def facts_of(content: bytes | memoryview) -> dict[str, str]:
+def read_metadata(content: bytes | memoryview) -> dict[str, str]:
     """Read a model's metadata. Raises RemoteError if the header is malformed."""
-    raw = _raw_entries(content, MOST_HEADER_BYTES)[0].get(_METADATA)
+    raw = _parse_raw_entries(content, MAX_HEADER_BYTES)[0].get(_METADATA)
     try:
         return {} if raw is None else msgspec.json.decode(raw, type=dict[str, str])
     except msgspec.MsgspecError:
         raise RemoteError("not a safetensors model: its metadata can't be read") from None
 
 
-def count_of(tensor: TensorLayout) -> int:
+def element_count(tensor: TensorLayout) -> int:
     """Return the number of elements in a tensor."""
     return int(np.prod(tensor.shape, dtype=np.int64))
 
 
-def size_of(layout: ModelLayout) -> int:
+def data_size(layout: ModelLayout) -> int:
     """Return the total size of a model's tensor data in bytes."""
-    return sum(map(_size_of, layout))
+    return sum(map(_tensor_size, layout))
 
 
-def _size_of(tensor: TensorLayout) -> int:
-    return count_of(tensor) * _DTYPES[tensor.dtype].itemsize
+def _tensor_size(tensor: TensorLayout) -> int:
+    return element_count(tensor) * _DTYPES[tensor.dtype].itemsize
 
 
-def _header(layout: ModelLayout, facts: Facts | None = None) -> bytes:
+def _encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
-    entries: dict[str, _Entry | Facts] = {_METADATA: facts} if facts else {}
+    entries: dict[str, _Entry | Metadata] = {_METADATA: metadata} if metadata else {}
     begin = 0
     for tensor in layout:
-        end = begin + _size_of(tensor)
+        end = begin + _tensor_size(tensor)
         entries[tensor.name] = _Entry(tensor.dtype, tensor.shape, (begin, end))
         begin = end
     text = msgspec.json.encode(entries)
     text += b" " * (-len(text) % 8)
-    return len(text).to_bytes(_PREFIX, "little") + text
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
-def _bytes_of(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
+def _tensor_bytes(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
     if tensor.dtype not in _DTYPES or array.dtype != _DTYPES[tensor.dtype] or array.shape != tensor.shape:
         raise ValueError(
             f"{tensor.name} is {array.dtype}{array.shape}, but the layout expects {tensor.dtype}{tensor.shape}"
@@ -160,11 +160,11 @@ def _bytes_of(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
 def _read_header(content: bytes | memoryview, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
     """Return the header entries by name, and the offset of the tensor data."""
     # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
-    return _entries(content, 4096 + 4 * max(len(_header(layout)) for layout in layouts))
+    return _parse_entries(content, 4096 + 4 * max(len(_encode_header(layout)) for layout in layouts))
 
 
-def _entries(content: bytes | memoryview, most: int) -> tuple[dict[str, _Entry], int]:
-    raw, start = _raw_entries(content, most)
+def _parse_entries(content: bytes | memoryview, max_bytes: int) -> tuple[dict[str, _Entry], int]:
+    raw, start = _parse_raw_entries(content, max_bytes)
     raw.pop(_METADATA, None)
     try:
         return {name: _entry_decoder.decode(entry) for name, entry in raw.items()}, start
@@ -172,12 +172,12 @@ def _entries(content: bytes | memoryview, most: int) -> tuple[dict[str, _Entry],
         raise RemoteError("not a safetensors model: the header can't be read") from None
 
 
-def _raw_entries(content: bytes | memoryview, most: int) -> tuple[dict[str, msgspec.Raw], int]:
-    length = int.from_bytes(content[:_PREFIX], "little")
-    if len(content) < _PREFIX or length > min(len(content) - _PREFIX, most):
+def _parse_raw_entries(content: bytes | memoryview, max_bytes: int) -> tuple[dict[str, msgspec.Raw], int]:
+    length = int.from_bytes(content[:_LENGTH_BYTES], "little")
+    if len(content) < _LENGTH_BYTES or length > min(len(content) - _LENGTH_BYTES, max_bytes):
         raise RemoteError("not a safetensors model: the header's length is wrong")
     try:
-        return _decoder.decode(content[_PREFIX : _PREFIX + length]), _PREFIX + length
+        return _decoder.decode(content[_LENGTH_BYTES : _LENGTH_BYTES + length]), _LENGTH_BYTES + length
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise RemoteError("not a safetensors model: the header can't be read") from None
 
@@ -188,7 +188,7 @@ def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:
     if entry.shape != tensor.shape:
         raise RemoteError(f"the tensor {tensor.name} is not of shape {list(tensor.shape)}")
     begin, end = entry.data_offsets
-    if end - begin != _size_of(tensor):
+    if end - begin != _tensor_size(tensor):
         raise RemoteError(f"the size of the tensor {tensor.name} does not match its shape")
 
 
@@ -206,7 +206,7 @@ def _check_coverage(entries: dict[str, _Entry], available: int) -> None:
 
 
 Moment = Literal["first", "second"]
-RESERVED = "aggregation."
+STATE_PREFIX = "aggregation."
 """Name prefix of optimizer state tensors. Model tensors must not use it."""
 
 _STATES: tuple[tuple[Moment, ...], ...] = ((), ("first",), ("first", "second"))
@@ -215,12 +215,12 @@ _STATES: tuple[tuple[Moment, ...], ...] = ((), ("first",), ("first", "second"))
 
 def state_name(moment: Moment, tensor: str) -> str:
     """Return the name of the tensor that stores one moment of a model tensor."""
-    return f"{RESERVED}{moment}/{tensor}"
+    return f"{STATE_PREFIX}{moment}/{tensor}"
 
 
-def network_in(content: bytes | memoryview) -> ModelLayout:
+def read_network_layout(content: bytes | memoryview) -> ModelLayout:
     """Read a global model's layout, excluding optimizer state. Raises like ``read_layout``."""
-    return tuple(tensor for tensor in layout_of(content) if not tensor.name.startswith(RESERVED))
+    return tuple(tensor for tensor in read_layout(content) if not tensor.name.startswith(STATE_PREFIX))
 
 
 def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
@@ -229,10 +229,10 @@ def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
     Raises:
         RemoteError: the content does not match the layout, or has incomplete optimizer state.
     """
-    return parse(content, *(_layout_with(moments, layout) for moments in _STATES))
+    return parse(content, *(_layout_with_state(moments, layout) for moments in _STATES))
 
 
-def serialise_model(arrays: Mapping[str, Array], layout: ModelLayout, facts: Facts | None = None) -> bytes:
+def serialize_model(arrays: Mapping[str, Array], layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Like ``serialize``, but also accept optimizer state.
 
     Args:
@@ -243,16 +243,18 @@ def serialise_model(arrays: Mapping[str, Array], layout: ModelLayout, facts: Fac
     Raises:
         ValueError: the tensors do not match the layout, or the state is incomplete.
     """
-    layouts = [_layout_with(moments, layout) for moments in _STATES]
-    return serialise(arrays, next((each for each in layouts if len(each) == len(arrays)), layout), facts)
+    layouts = [_layout_with_state(moments, layout) for moments in _STATES]
+    return serialize(
+        arrays, next((candidate for candidate in layouts if len(candidate) == len(arrays)), layout), metadata
+    )
 
 
 def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
     """Return whether a model from ``parse_model`` carries exactly these moments."""
-    return len(arrays) == len(_layout_with(moments, layout))
+    return len(arrays) == len(_layout_with_state(moments, layout))
 
 
-def _layout_with(moments: tuple[Moment, ...], layout: ModelLayout) -> ModelLayout:
+def _layout_with_state(moments: tuple[Moment, ...], layout: ModelLayout) -> ModelLayout:
     state = [
         TensorLayout(state_name(moment, tensor.name), tensor.dtype, tensor.shape)
         for moment in moments

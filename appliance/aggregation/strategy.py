@@ -10,8 +10,8 @@ from typing import Protocol
 
 import numpy as np
 
-from appliance.aggregation.lazy_arrays import Weights, parts
-from appliance.aggregation.serialization import RESERVED, Arrays, count_of
+from appliance.aggregation.lazy_arrays import Weights, chunk_slices
+from appliance.aggregation.serialization import STATE_PREFIX, Arrays, element_count
 from appliance.common.model_metadata import ModelLayout
 
 
@@ -34,10 +34,12 @@ class Strategy(Protocol):
 
 def check_layout(layout: ModelLayout) -> None:
     """Raise ValueError unless all tensors are float32 and none uses the name prefix of optimizer state."""
-    if unknown := [tensor.name for tensor in layout if tensor.dtype != "F32"]:
-        raise ValueError(f"only F32 can be averaged, and {unknown[0]} is not")
-    if taken := [tensor.name for tensor in layout if tensor.name.startswith(RESERVED)]:
-        raise ValueError(f"the prefix {RESERVED} is reserved for optimizer state, but the tensor {taken[0]} uses it")
+    if unsupported := [tensor.name for tensor in layout if tensor.dtype != "F32"]:
+        raise ValueError(f"only F32 can be averaged, and {unsupported[0]} is not")
+    if reserved := [tensor.name for tensor in layout if tensor.name.startswith(STATE_PREFIX)]:
+        raise ValueError(
+            f"the prefix {STATE_PREFIX} is reserved for optimizer state, but the tensor {reserved[0]} uses it"
+        )
 
 
 def check_update(update: Weights, samples: int, layout: ModelLayout) -> None:
@@ -45,12 +47,14 @@ def check_update(update: Weights, samples: int, layout: ModelLayout) -> None:
     if samples < 1:
         raise ValueError(f"an update on {samples} samples has no weight")
     for tensor in layout:
-        if tensor.name not in update or len(update[tensor.name]) != count_of(tensor):
-            raise ValueError(f"the update's tensor {tensor.name} is missing or does not have {count_of(tensor)} values")
+        if tensor.name not in update or len(update[tensor.name]) != element_count(tensor):
+            raise ValueError(
+                f"the update's tensor {tensor.name} is missing or does not have {element_count(tensor)} values"
+            )
 
 
 @dataclass(frozen=True, slots=True)
-class HeldUpdate:
+class BufferedUpdate:
     """A reference to one update.
 
     Attributes:
@@ -60,33 +64,33 @@ class HeldUpdate:
 
     weights: Weights
     samples: int
-    mark: bytes
+    digest: bytes
 
 
-class HeldUpdates:
+class UpdateBuffer:
     """Collects the updates of one round without copying them."""
 
-    def __init__(self, layout: ModelLayout, least: int) -> None:
+    def __init__(self, layout: ModelLayout, min_updates: int) -> None:
         """``min_updates`` is the number of updates required for a result."""
         check_layout(layout)
         self.layout = layout
-        self._least = least
-        self._held: list[HeldUpdate] = []
+        self._min_updates = min_updates
+        self._updates: list[BufferedUpdate] = []
 
     def add(self, update: Weights, samples: int) -> None:
         """See ``Strategy.add``."""
         check_update(update, samples, self.layout)
-        mark = hashlib.sha256(samples.to_bytes(8, "big"))
+        hasher = hashlib.sha256(samples.to_bytes(8, "big"))
         for tensor in self.layout:
-            for part in parts(count_of(tensor)):
-                mark.update(np.ascontiguousarray(update[tensor.name][part]).view(np.uint8).data)
-        self._held.append(HeldUpdate(update, samples, mark.digest()))
+            for chunk in chunk_slices(element_count(tensor)):
+                hasher.update(np.ascontiguousarray(update[tensor.name][chunk]).view(np.uint8).data)
+        self._updates.append(BufferedUpdate(update, samples, hasher.digest()))
 
-    def in_order(self) -> list[HeldUpdate]:
+    def sorted_by_digest(self) -> list[BufferedUpdate]:
         """Return the updates sorted by digest. Raises ValueError if there are too few."""
-        if len(self._held) < self._least:
-            raise ValueError(f"{len(self._held)} updates were added, but this strategy needs {self._least}")
-        return sorted(self._held, key=lambda update: update.mark)
+        if len(self._updates) < self._min_updates:
+            raise ValueError(f"{len(self._updates)} updates were added, but this strategy needs {self._min_updates}")
+        return sorted(self._updates, key=lambda update: update.digest)
 
 
 def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tuple[int, int], float]:
@@ -96,9 +100,9 @@ def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tu
     """
     squares: dict[tuple[int, int], list[float]] = defaultdict(list)
     for tensor in layout:
-        for part in parts(count_of(tensor)):
-            read = [model[tensor.name][part].astype(np.float64) for model in models]
-            for one, other in combinations(range(len(models)), 2):
-                difference = read[one] - read[other]
-                squares[one, other].append(float(np.square(difference, out=difference).sum()))
-    return {pair: math.fsum(each) for pair, each in squares.items()}
+        for chunk in chunk_slices(element_count(tensor)):
+            values = [model[tensor.name][chunk].astype(np.float64) for model in models]
+            for i, j in combinations(range(len(models)), 2):
+                difference = values[i] - values[j]
+                squares[i, j].append(float(np.square(difference, out=difference).sum()))
+    return {pair: math.fsum(partial_sums) for pair, partial_sums in squares.items()}

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from appliance.aggregation.lazy_arrays import Numbers, Weights, parts
-from appliance.aggregation.serialization import Array, Arrays, count_of
-from appliance.aggregation.strategy import HeldUpdates
+from appliance.aggregation.lazy_arrays import LazyFloatArray, Weights, chunk_slices
+from appliance.aggregation.serialization import Array, Arrays, element_count
+from appliance.aggregation.strategy import UpdateBuffer
 from appliance.common.model_metadata import ModelLayout, TensorLayout
 
-_AT_ONCE = 1 << 18
+_SORT_CHUNK_SIZE = 1 << 18
 """Values sorted at a time, across all updates: 1 MiB, of which at most half is converted to float64."""
 
 
@@ -24,7 +24,7 @@ class TrimmedMean:
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f. More than 2f updates are required."""
-        self._updates = HeldUpdates(layout, 2 * attackers + 1)
+        self._updates = UpdateBuffer(layout, 2 * attackers + 1)
         self._attackers = attackers
 
     def add(self, update: Weights, samples: int) -> None:
@@ -33,31 +33,31 @@ class TrimmedMean:
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        held = [update.weights for update in self._updates.in_order()]
-        trim = self._trim(len(held))
+        updates = [update.weights for update in self._updates.sorted_by_digest()]
+        trim = self._trim_count(len(updates))
         return {
-            tensor.name: _trimmed(tensor, [weights[tensor.name] for weights in held], trim)
+            tensor.name: _trimmed_mean(tensor, [weights[tensor.name] for weights in updates], trim)
             for tensor in self._updates.layout
         }
 
-    def _trim(self, updates: int) -> int:  # noqa: ARG002 - used by Median
+    def _trim_count(self, updates: int) -> int:  # noqa: ARG002 - used by Median
         return self._attackers
 
 
 class Median(TrimmedMean):
     """The median of each coordinate; for an even number of updates, the mean of the two middle values."""
 
-    def _trim(self, updates: int) -> int:
+    def _trim_count(self, updates: int) -> int:
         return (updates - 1) // 2
 
 
-def _trimmed(tensor: TensorLayout, updates: Sequence[Numbers], trim: int) -> Array:
+def _trimmed_mean(tensor: TensorLayout, updates: Sequence[LazyFloatArray], trim: int) -> Array:
     """Return one tensor's trimmed mean as float32, dropping ``trim`` values at each end."""
-    mean = np.empty(count_of(tensor), np.float32)
-    for part in parts(mean.size, max(1, _AT_ONCE // len(updates))):
-        values = np.stack([numbers[part] for numbers in updates])
+    mean = np.empty(element_count(tensor), np.float32)
+    for chunk in chunk_slices(mean.size, max(1, _SORT_CHUNK_SIZE // len(updates))):
+        values = np.stack([update[chunk] for update in updates])
         values.sort(axis=0)
         kept = values[trim : len(updates) - trim]
         # Sum in float64, because float32 could overflow.
-        mean[part] = kept.sum(axis=0, dtype=np.float64) / len(kept)
+        mean[chunk] = kept.sum(axis=0, dtype=np.float64) / len(kept)
     return mean.reshape(tensor.shape)

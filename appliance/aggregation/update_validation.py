@@ -4,7 +4,7 @@ import numpy as np
 
 from appliance.aggregation.serialization import Array, Arrays, parse
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MOST_SAMPLES, ModelLayout
+from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout
 
 
 def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
@@ -20,10 +20,10 @@ def parse_update(weights: bytes | memoryview, layout: ModelLayout) -> Arrays:
     return arrays
 
 
-def check_samples(samples: int, most: int = MOST_SAMPLES) -> None:
+def check_samples(samples: int, max_samples: int = MAX_SAMPLES) -> None:
     """Raise RemoteError unless an update's sample count is between 1 and ``max_samples``."""
-    if not 1 <= samples <= most:
-        raise RemoteError(f"an update must have 1 to {most} samples, not {samples}")
+    if not 1 <= samples <= max_samples:
+        raise RemoteError(f"an update must have 1 to {max_samples} samples, not {samples}")
 
 
 def is_finite(array: Array) -> bool:

@@ -15,13 +15,13 @@ from appliance.cli.options import config_option
 from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.study import Study
 from appliance.config.config import Config, load
-from appliance.config.study_file import load_study, load_with_notice, read_initial
-from appliance.config.toml import read
-from appliance.node.preflight import examine
+from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model
+from appliance.config.toml import read_config_text
+from appliance.node.preflight import run_preflight
 from appliance.site.client import INSTALLED
-from appliance.trainer.import_errors import import_problem
+from appliance.trainer.import_errors import describe_import_error
 
-NODE, TRAINER = "p2pfl-node", "p2pfl-trainer"
+NODE_USER, TRAINER_USER = "p2pfl-node", "p2pfl-trainer"
 """System users of the installed services. The node has the keys and network access; the trainer reads the data."""
 
 
@@ -35,7 +35,7 @@ def check(file: Path, study_file: Path | None) -> None:
     """
     config = load(file)
     if study_file is not None:
-        study, notice = load_with_notice(study_file, len(config.cluster.members))
+        study, notice = load_study_with_warning(study_file, len(config.cluster.members))
         click.echo(_check_study(config, study_file, study))
         if notice:
             click.echo(notice)
@@ -46,14 +46,14 @@ def check(file: Path, study_file: Path | None) -> None:
 
 
 def _check_node(config: Config, file: Path) -> None:
-    def work() -> str:
-        identity, doubts = examine(config, file)
-        good_until = f"certificate valid until {identity.expires_at:%Y-%m-%d}"
-        can = f"{config.node} of {config.cluster.name} can start; {len(config.cluster.members)} members, {good_until}"
-        return "\n".join([f"{file}: {can}", *(f"Warning: {doubt}" for doubt in doubts)])
+    def validate() -> str:
+        identity, warnings = run_preflight(config, file)
+        validity = f"certificate valid until {identity.expires_at:%Y-%m-%d}"
+        summary = f"{config.node} of {config.cluster.name} can start; {len(config.cluster.members)} members, {validity}"
+        return "\n".join([f"{file}: {summary}", *(f"Warning: {warning}" for warning in warnings)])
 
-    click.echo(_as_service(NODE, config, work))
-    members = tomllib.loads(read(file))["cluster"]["members"].values()
+    click.echo(_run_as_service(NODE_USER, config, validate))
+    members = tomllib.loads(read_config_text(file))["cluster"]["members"].values()
     if config.consensus.engine != "raftos" and any("consensus_port" in member for member in members):
         click.echo('consensus_port has no effect: only engine = "raftos" uses it, and no firewall needs to open it')
     if config.state != INSTALLED:
@@ -64,73 +64,73 @@ def _check_study(config: Config, study_file: Path, study: Study) -> str:
     """Dry-run a study without leaving files behind, and return a report. Raises OperatorError."""
     if importlib.util.find_spec("torch") is None:
         return f"{study_file}: skipped, because PyTorch is not installed in this Python"
-    initial = read_initial(study, study_file.parent)
+    initial = read_initial_model(study, study_file.parent)
 
-    def work() -> str:
-        return _try_to_train(config, study, initial)
+    def dry_run() -> str:
+        return _dry_run(config, study, initial)
 
-    seen = _as_service(TRAINER, config, work)
-    return f"{study_file}: this site can run the study {study.name}\n{seen}"
+    report = _run_as_service(TRAINER_USER, config, dry_run)
+    return f"{study_file}: this site can run the study {study.name}\n{report}"
 
 
-def _as_service(user: str, config: Config, work: Callable[[], str]) -> str:
+def _run_as_service(user: str, config: Config, func: Callable[[], str]) -> str:
     """Run ``func`` as the service's user if called as root on an installed node: root could read more files."""
-    return _as_user(user, work) if config.state == INSTALLED and os.geteuid() == 0 else work()
+    return _run_as_user(user, func) if config.state == INSTALLED and os.geteuid() == 0 else func()
 
 
-def _as_user(name: str, work: Callable[[], str]) -> str:
+def _run_as_user(name: str, func: Callable[[], str]) -> str:
     """Run ``func`` in a child process as another user, since it may run plug-in code. Raises OperatorError."""
     user = pwd.getpwnam(name)
-    reading, writing = os.pipe()
-    child = os.fork()
-    if child == 0:
+    read_fd, write_fd = os.pipe()
+    pid = os.fork()
+    if pid == 0:
         status = 1
         try:
             os.initgroups(name, user.pw_gid)
             os.setgid(user.pw_gid)
             os.setuid(user.pw_uid)
-            os.write(writing, work().encode())
+            os.write(write_fd, func().encode())
             status = 0
         except OperatorError as error:
-            os.write(writing, str(error).encode())
+            os.write(write_fd, str(error).encode())
         except BaseException as error:
-            os.write(writing, f"the check could not run ({type(error).__name__}: {error})".encode())
+            os.write(write_fd, f"the check could not run ({type(error).__name__}: {error})".encode())
         finally:
             os._exit(status)
-    os.close(writing)
-    with os.fdopen(reading, encoding="utf-8") as pipe:
+    os.close(write_fd)
+    with os.fdopen(read_fd, encoding="utf-8") as pipe:
         text = pipe.read()
-    _, status = os.waitpid(child, 0)
+    _, status = os.waitpid(pid, 0)
     if status or not text:
         raise OperatorError(text or "the check process exited without output")
     return text
 
 
-def _try_to_train(config: Config, study: Study, initial: bytes | None) -> str:
-    from appliance.trainer.session import trainer_for  # noqa: PLC0415 - imports PyTorch (slow)
+def _dry_run(config: Config, study: Study, initial: bytes | None) -> str:
+    from appliance.trainer.session import create_trainer  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.tabular.schema_check import match_report  # noqa: PLC0415 - PyArrow is optional
 
-    code = config.studies.code
+    code_dir = config.studies.code
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache:
         try:
-            trainer = trainer_for(study, config.data, config.trainer, Path(cache), code)
-            seen = trainer.trial(trainer.initial_model(initial))
+            trainer = create_trainer(study, config.data, config.trainer, Path(cache), code_dir)
+            report = trainer.dry_run(trainer.initial_model(initial))
             columns = match_report(study.task, config.data[study.task.data])
             return "\n".join(
-                [seen, *(f"  {'' if place else 'columns':12}{text}" for place, text in enumerate(columns))]
+                [report, *(f"  {'' if index else 'columns':12}{text}" for index, text in enumerate(columns))]
             )
         except ApplianceError:
             raise
         except ImportError as error:
-            raise OperatorError(import_problem(error)) from None
+            raise OperatorError(describe_import_error(error)) from None
         except (Exception, SystemExit) as error:  # a plug-in may raise anything
-            what = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_place(error, code)}"
-            raise OperatorError(f"the task {study.task.name} fails with this site's data: {what}") from None
+            detail = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_error_location(error, code_dir)}"
+            raise OperatorError(f"the task {study.task.name} fails with this site's data: {detail}") from None
 
 
-def _place(error: BaseException, code: Path | None) -> str:
+def _error_location(error: BaseException, code_dir: Path | None) -> str:
     """Return the file and line of the innermost frame in the site's own code, or "" if there is none."""
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        if code and code in Path(frame.filename).parents:
+        if code_dir and code_dir in Path(frame.filename).parents:
             return f" ({Path(frame.filename).name}, line {frame.lineno})"
     return ""

@@ -10,7 +10,7 @@ _X86_64_V2 = frozenset({"cx16", "lahf_lm", "popcnt", "pni", "ssse3", "sse4_1", "
 """The x86-64-v2 feature flags as named in /proc/cpuinfo; pni is SSE3."""
 
 
-def check_processor() -> None:
+def check_cpu() -> None:
     """Exit with an error message if this CPU cannot run the installed NumPy."""
     try:
         with CPUINFO.open() as lines:

@@ -6,11 +6,11 @@ import click
 import safetensors.numpy
 from rich.text import Text
 
-from appliance.aggregation.column_statistics import POOLED
+from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.cli.options import config_option
 from appliance.cli.rendering import console, table
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 
@@ -28,29 +28,35 @@ def describe(file: Path, name: str | None) -> None:
     from appliance.trainer.tabular.column_mapping import ColumnMapping  # noqa: PLC0415 - only this command reads tables
     from appliance.trainer.tabular.table import Table  # noqa: PLC0415 - needs PyArrow
 
-    tables = {key: each for key, each in load(file).data.items() if each.source == "table"}
+    tables = {key: item for key, item in load(file).data.items() if item.source == "table"}
     if not tables:
         raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
     if name not in tables and (name is not None or len(tables) > 1):
-        known = ", ".join(sorted(tables))
+        available = ", ".join(sorted(tables))
         raise OperatorError(
-            f"{'specify a table' if name is None else f'there is no table {name}'}; this site has {known}"
+            f"{'specify a table' if name is None else f'there is no table {name}'}; this site has {available}"
         )
-    described = tables[name] if name else next(iter(tables.values()))
-    assert described.path is not None  # noqa: S101 - a table source always has a path
-    naming = ColumnMapping(described)
-    content = Table(described.path, naming=naming)
-    numbers = ("missing", "distinct", "min", "mean", "max")
-    columns = table("column", *numbers, right=numbers)
+    source = tables[name] if name else next(iter(tables.values()))
+    assert source.path is not None  # noqa: S101 - a table source always has a path
+    mapping = ColumnMapping(source)
+    content = Table(source.path, mapping=mapping)
+    headings = ("missing", "distinct", "min", "mean", "max")
+    columns = table("column", *headings, right=headings)
     for column in content.names:
-        found, study = content.summary(column), naming.study(column)
-        values = [_number(each) for each in (found.least, found.mean, found.most) if each is not None]
-        called = shown(column) if study == column else f"{shown(column)} = {shown(study)}"
-        columns.add_row(Text(called), str(found.missing), str(found.different), *values)
-    click.echo(f"{described.path}: {content.rows} rows")
+        summary, study_name = content.summary(column), mapping.study_name(column)
+        values = [_format_number(item) for item in (summary.minimum, summary.mean, summary.maximum) if item is not None]
+        display_name = (
+            escape_unprintable(column)
+            if study_name == column
+            else f"{escape_unprintable(column)} = {escape_unprintable(study_name)}"
+        )
+        columns.add_row(Text(display_name), str(summary.missing), str(summary.distinct), *values)
+    click.echo(f"{source.path}: {content.num_rows} rows")
     console().print(columns)
-    if content.unread:
-        click.echo(f"unsupported columns (neither text nor numeric): {shown(', '.join(content.unread))}")
+    if content.unreadable:
+        click.echo(
+            f"unsupported columns (neither text nor numeric): {escape_unprintable(', '.join(content.unreadable))}"
+        )
 
 
 @data.command()
@@ -66,25 +72,27 @@ def statistics(file: Path, study: str | None) -> None:
     lineage = api.lineage(study)
     if not lineage:
         raise OperatorError("there is no model yet; see p2pfl-node study list")
-    newest = lineage[-1]
-    tensors = safetensors.numpy.load(api.model(newest))
-    pooled = next((tensor for name, tensor in tensors.items() if name.rpartition(".")[2] == POOLED), None)
-    task = api.study(newest.study).study.task
+    latest = lineage[-1]
+    tensors = safetensors.numpy.load(api.model(latest))
+    pooled = next((tensor for name, tensor in tensors.items() if name.rpartition(".")[2] == POOLED_BUFFER), None)
+    task = api.study(latest.study).study.task
     names = [*task.options.get("numbers", [])]
     label = [task.options["label"]] if task.name == "tabular" and "classes" not in task.options else []
     if pooled is None or not names + label:
-        raise OperatorError(f"the study {newest.study} does not use a table with numeric columns")
+        raise OperatorError(f"the study {latest.study} does not use a table with numeric columns")
     if not pooled.any():
-        raise OperatorError(f"the statistics round of the study {newest.study} has not finished; try again soon")
-    numbers = ("count", "missing", "mean", "std")
-    columns = table("column", *numbers, right=numbers)
+        raise OperatorError(f"the statistics round of the study {latest.study} has not finished; try again soon")
+    headings = ("count", "missing", "mean", "std")
+    columns = table("column", *headings, right=headings)
     # Column order in ``pooled``: the numeric features, their logarithms, then the target for regression.
-    told = [*zip(names, pooled.T, strict=False), *zip(label, pooled.T[-1:], strict=False)]
-    for name, (values, missing, mean, spread) in told:
-        columns.add_row(Text(shown(name)), f"{values:.0f}", f"{missing:.0f}", _number(mean), _number(spread))
-    click.echo(f"{newest.study}: statistics pooled across all sites")
+    column_stats = [*zip(names, pooled.T, strict=False), *zip(label, pooled.T[-1:], strict=False)]
+    for name, (values, missing, mean, std) in column_stats:
+        columns.add_row(
+            Text(escape_unprintable(name)), f"{values:.0f}", f"{missing:.0f}", _format_number(mean), _format_number(std)
+        )
+    click.echo(f"{latest.study}: statistics pooled across all sites")
     console().print(columns)
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:.0f}" if 1e5 <= abs(value) < 1e15 else f"{value:.5g}"

@@ -12,16 +12,16 @@ import click
 from rich.console import Console
 
 from appliance.cli.init import ImageSource
-from appliance.cli.options import program
+from appliance.cli.options import program_command
 from appliance.common.errors import OperatorError
 from appliance.config.cluster_init import create_cluster
 from appliance.local import paper_results
-from appliance.local.cluster import LocalCluster, interruptible
+from appliance.local.cluster import LocalCluster, exit_on_interrupt
 from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
-from appliance.local.demo.interactive import stay as stay_up
-from appliance.local.demo.scenario import Story, plan
+from appliance.local.demo.interactive import run_interactive as stay_up
+from appliance.local.demo.scenario import DemoScenario, demo_plan
 
-SMALLEST = 3
+MIN_NODES = 3
 LOG_LINES_ON_FAILURE = 8
 
 
@@ -34,7 +34,7 @@ LOG_LINES_ON_FAILURE = 8
     help="Scenario. kill: leader failover. fraud: five banks train a fraud detector together.",
 )
 @click.option("--stay", is_flag=True, help="Interactive mode: kill the leader from a browser. Stop with Ctrl-C.")
-@click.option("--nodes", type=click.IntRange(min=SMALLEST), default=5, show_default=True, help="Number of nodes.")
+@click.option("--nodes", type=click.IntRange(min=MIN_NODES), default=5, show_default=True, help="Number of nodes.")
 @click.option("--rounds", type=click.IntRange(min=5), default=8, show_default=True, help="Minimum number of rounds.")
 @click.option("--data", type=ImageSource(), default="digits", show_default=True, help="Data source.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep the cluster and its logs in this new directory.")
@@ -45,77 +45,81 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
     succeeds.
     """
     console = Console()
-    mnist = data[1]
+    mnist_path = data[1]
     if story == "fraud":
-        with _folder(keep) as folder, interruptible():
-            _find_fraud(console, folder)
+        with _working_directory(keep) as folder, exit_on_interrupt():
+            _run_fraud_demo(console, folder)
         return
-    with _folder(keep) as folder, interruptible():
-        files = create_cluster(folder / "cluster", plan(nodes, mnist, stays=stay))
+    with _working_directory(keep) as folder, exit_on_interrupt():
+        files = create_cluster(folder / "cluster", demo_plan(nodes, mnist_path, interactive=stay))
         with LocalCluster.running(files) as cluster:
             if stay:
-                _invite(console, cluster)
+                _run_interactive(console, cluster)
             else:
-                _perform(console, cluster, rounds, is_mnist=mnist is not None)
-        last = "All nodes have stopped." if stay else f"To kill the leader yourself, run:  {program()} demo --stay"
-        console.print(f"\n{last}", highlight=False, soft_wrap=True)
+                _run_failover_demo(console, cluster, rounds, is_mnist=mnist_path is not None)
+        closing_message = (
+            "All nodes have stopped." if stay else f"To kill the leader yourself, run:  {program_command()} demo --stay"
+        )
+        console.print(f"\n{closing_message}", highlight=False, soft_wrap=True)
 
 
-def _find_fraud(console: Console, folder: Path) -> None:
+def _run_fraud_demo(console: Console, folder: Path) -> None:
     from appliance.local.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
 
-    def say(text: str) -> None:
+    def echo(text: str) -> None:
         console.print(text, highlight=False, soft_wrap=True)
 
-    say("generating payment data for five banks")
-    banks = scenario.write_files(folder / "payments", payments.SEEDS[0])
-    lineage = scenario.learn_together(folder / "cluster", banks, say)
-    say("training baselines: each bank alone, then on pooled data; this takes a minute or two")
-    alone, pooled = scenario.compare(folder / "payments", banks)
-    last = lineage[-1].metrics
+    echo("generating payment data for five banks")
+    banks = scenario.write_datasets(folder / "payments", payments.SEEDS[0])
+    lineage = scenario.train_federated(folder / "cluster", banks, echo)
+    echo("training baselines: each bank alone, then on pooled data; this takes a minute or two")
+    local_scores, pooled_score = scenario.train_baselines(folder / "payments", banks)
+    final_metrics = lineage[-1].metrics
     console.print()
-    console.print(scenario.table(alone, 0.0 if last is None else last.f1 or 0.0, pooled))
+    console.print(
+        scenario.comparison_table(local_scores, 0.0 if final_metrics is None else final_metrics.f1 or 0.0, pooled_score)
+    )
 
 
-def _invite(console: Console, cluster: LocalCluster) -> None:
+def _run_interactive(console: Console, cluster: LocalCluster) -> None:
     """Run the interactive demo until Ctrl-C, which is the normal way to exit."""
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(stay_up(cluster, functools.partial(console.print, highlight=False, soft_wrap=True, markup=False)))
 
 
-def _perform(console: Console, cluster: LocalCluster, rounds: int, *, is_mnist: bool) -> None:
+def _run_failover_demo(console: Console, cluster: LocalCluster, rounds: int, *, is_mnist: bool) -> None:
     started = time.monotonic()
     with ConsoleDisplay(console) as display:
-        story = Story(cluster, rounds, display)
-        display.say(f"Starting {len(cluster.nodes)} nodes. As in the paper, the leader reads all updates")
+        scenario = DemoScenario(cluster, rounds, display)
+        display.log(f"Starting {len(cluster.nodes)} nodes. As in the paper, the leader reads all updates")
         try:
-            story.perform()
+            scenario.run()
         except OperatorError:
             for node in cluster.nodes:
                 console.print(f"--- last log lines of {node.name}", highlight=False)
-                console.print(node.last_lines(LOG_LINES_ON_FAILURE), highlight=False, soft_wrap=True, markup=False)
+                console.print(node.tail_log(LOG_LINES_ON_FAILURE), highlight=False, soft_wrap=True, markup=False)
             raise
         finally:
-            story.close()
-    round_ = story.table_round()
+            scenario.close()
+    round_ = scenario.table_round()
     if round_ is None:
         raise OperatorError("no round included updates from all nodes")
-    by_round = {model.round: model for model in story.lineage}
+    by_round = {model.round: model for model in scenario.lineage}
     console.print()
-    console.print(table_one(story.lineage[0], story.updates[round_], by_round[round_], is_mnist=is_mnist))
+    console.print(table_one(scenario.lineage[0], scenario.updates[round_], by_round[round_], is_mnist=is_mnist))
     console.print()
-    console.print(table_two(story.timeline.rows()))
+    console.print(table_two(scenario.timeline.rows()))
     console.print(
-        f"\n{len(story.lineage) - 1} rounds in {time.monotonic() - started:.0f} s. The leader was killed in round "
-        f"{story.killed_in_round}. A new leader was elected after {story.election_s:.2f} s (the paper: "
-        f"{paper_results.NEW_LEADER_S:.0f} s), and the round was committed after {story.recovery_s:.2f} s. No node "
+        f"\n{len(scenario.lineage) - 1} rounds in {time.monotonic() - started:.0f} s. The leader was killed in round "
+        f"{scenario.killed_in_round}. A new leader was elected after {scenario.election_s:.2f} s (the paper: "
+        f"{paper_results.NEW_LEADER_S:.0f} s), and the round was committed after {scenario.recovery_s:.2f} s. No node "
         "repeated its training, and all nodes have the same models.",
         highlight=False,
     )
 
 
 @contextlib.contextmanager
-def _folder(keep: Path | None) -> Iterator[Path]:
+def _working_directory(keep: Path | None) -> Iterator[Path]:
     if keep is None:
         with tempfile.TemporaryDirectory(prefix="p2pfl-demo-", ignore_cleanup_errors=True) as folder:
             yield Path(folder)

@@ -43,18 +43,22 @@ def evidence(
     """
     if not founders and (revoked or allow_majority):
         raise click.UsageError("--revoked and --allow-majority need --founders")
-    root = check.Root([check.names_in(each) for each in founders], revoked, allow_majority) if founders else None
+    root = (
+        check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
+        if founders
+        else None
+    )
     path = out or Path(f"{study}-evidence.json")
     if path.exists() and not force:
         raise OperatorError(f"{path} already exists; use --force to overwrite it")
     config = load(file)
-    write_atomically(path, NodeApi(config.state).evidence(study), 0o644, may_replace=force)
-    options = [f"--founders={each}" for each in founders] + [f"--revoked={each}" for each in revoked]
+    write_atomically(path, NodeApi(config.state).evidence(study), 0o644, overwrite=force)
+    options = [f"--founders={value}" for value in founders] + [f"--revoked={value}" for value in revoked]
     options += ["--allow-majority"] * allow_majority
     command = shlex.join(["python", check.__file__, str(path), str(config.identity.ca), *options])
     click.echo(f"{path} can be verified offline: {command}")
     try:
         for line in check.check(path, config.identity.ca, [], root=root):
             click.echo(line)
-    except check.WrongError as error:
+    except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None

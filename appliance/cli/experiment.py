@@ -13,19 +13,19 @@ from rich.console import Console
 from appliance import __version__
 from appliance.cli.init import ImageSource
 from appliance.common.settings import Data
-from appliance.local.cluster import interruptible
+from appliance.local.cluster import exit_on_interrupt
 from appliance.local.experiment import report
 from appliance.local.experiment.failover import failover
 from appliance.local.experiment.leader_rotation import rotation
 from appliance.local.experiment.learning_rate import learning_rate
 from appliance.local.experiment.result import Result
-from appliance.local.experiment.runner import ExperimentRunner, Reporter
+from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
 from appliance.local.experiment.table_one import table_one
 from appliance.local.experiment.table_two import table_two
 
-_Run = Callable[[ExperimentRunner], Result]
+_Experiment = Callable[[ExperimentRunner], Result]
 
-DIGITS_INSTEAD = "data: the embedded digits, not MNIST (for that: --data mnist:PATH)"
+DEFAULT_DATA_NOTICE = "data: the embedded digits, not MNIST (for that: --data mnist:PATH)"
 
 data_option = click.option("--data", type=ImageSource(), help="Data source.  [default: the embedded digits]")
 out_option = click.option(
@@ -52,7 +52,7 @@ def experiment() -> None:
 @out_option
 def table1(*, data: tuple[str, Path | None] | None, seeds: int, out: Path) -> None:
     """Table I: loss and accuracy of each participant, and of the global model aggregated from them."""
-    _perform(data, out, lambda laboratory: table_one(laboratory, seeds))
+    _run_experiment(data, out, lambda runner: table_one(runner, seeds))
 
 
 @experiment.command("learning-rate", short_help="Figures 5 and 6: loss and accuracy against the learning rate.")
@@ -61,7 +61,7 @@ def table1(*, data: tuple[str, Path | None] | None, seeds: int, out: Path) -> No
 @out_option
 def sweep(*, data: tuple[str, Path | None] | None, rounds: int, out: Path) -> None:
     """Figures 5 and 6: loss and accuracy of the global model against Adam's learning rate, from 1e-5 to 1e-1."""
-    _perform(data, out, lambda laboratory: learning_rate(laboratory, rounds))
+    _run_experiment(data, out, lambda runner: learning_rate(runner, rounds))
 
 
 @experiment.command("table2", short_help="Table II: Raft role of each node, step by step.")
@@ -69,7 +69,7 @@ def sweep(*, data: tuple[str, Path | None] | None, rounds: int, out: Path) -> No
 @out_option
 def table2(*, data: tuple[str, Path | None] | None, out: Path) -> None:
     """Table II: each node's role at startup, and after an election, a resignation and a re-election."""
-    _perform(data, out, table_two)
+    _run_experiment(data, out, table_two)
 
 
 @experiment.command("failover", short_help="Measure leader failover time.")
@@ -79,7 +79,7 @@ def table2(*, data: tuple[str, Path | None] | None, out: Path) -> None:
 @out_option
 def kills(*, data: tuple[str, Path | None] | None, kills: int, seed: int, out: Path) -> None:
     """Kill the leader repeatedly (SIGKILL); measure the time to a new leader and to the next committed model."""
-    _perform(data, out, lambda laboratory: failover(laboratory, kills, seed))
+    _run_experiment(data, out, lambda runner: failover(runner, kills, seed))
 
 
 @experiment.command("rotation", short_help="Measure how often each node is elected leader.")
@@ -88,25 +88,25 @@ def kills(*, data: tuple[str, Path | None] | None, kills: int, seed: int, out: P
 @out_option
 def turns(*, data: tuple[str, Path | None] | None, periods: int, out: Path) -> None:
     """Count how often each node is elected, over leadership periods of seconds that each end in a resignation."""
-    _perform(data, out, lambda laboratory: rotation(laboratory, periods))
+    _run_experiment(data, out, lambda runner: rotation(runner, periods))
 
 
-def _perform(data: tuple[str, Path | None] | None, out: Path, run: _Run) -> None:
+def _run_experiment(data: tuple[str, Path | None] | None, out: Path, run: _Experiment) -> None:
     """Run an experiment, write its result files and print a summary."""
     console = Console()
-    report.prepare(out)
+    report.create_output_dir(out)
     source, path = data or ("digits", None)
     settings = Data(source="mnist" if source == "mnist" else "digits", path=path.absolute() if path else None)
-    with interruptible(), Reporter(console) as reporter:
+    with exit_on_interrupt(), ProgressReporter(console) as reporter:
         if data is None:
-            reporter.say(DIGITS_INSTEAD)
-        with ExperimentRunner.opened(settings, reporter) as laboratory:
-            result = run(laboratory)
-    files = report.write(result, out, _circumstances(), datetime.now(UTC))
+            reporter.log(DEFAULT_DATA_NOTICE)
+        with ExperimentRunner.temporary(settings, reporter) as runner:
+            result = run(runner)
+    files = report.write(result, out, _environment_info(), datetime.now(UTC))
     report.show(result, files, console)
 
 
-def _circumstances() -> dict[str, str | int | float | None]:
+def _environment_info() -> dict[str, str | int | float | None]:
     return {
         "version": __version__,
         "cores": os.cpu_count(),

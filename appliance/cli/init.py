@@ -6,12 +6,12 @@ from typing import Literal, cast
 
 import click
 
-from appliance.cli.options import program
+from appliance.cli.options import program_command
 from appliance.common.settings import Data, TaskSettings
-from appliance.config.cluster_init import ClusterPlan, create_cluster, privacy_for
+from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.trainer.task_code import code_digest
 
-NODES = 5
+DEFAULT_NODES = 5
 
 
 class DataSource(click.ParamType[tuple[str, Path | None]]):
@@ -46,7 +46,9 @@ class ImageSource(DataSource):
 
 @click.command(short_help="Generate a cluster: keys, configuration and data.")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
-@click.option("--nodes", type=click.IntRange(min=1), help=f"Number of nodes.  [default: one per --host, or {NODES}]")
+@click.option(
+    "--nodes", type=click.IntRange(min=1), help=f"Number of nodes.  [default: one per --host, or {DEFAULT_NODES}]"
+)
 @click.option(
     "--host",
     "hosts",
@@ -89,26 +91,26 @@ def init(
 
     The first study (study.toml in each node's directory) starts automatically.
     """
-    nodes = nodes or (len(hosts) if len(hosts) > 1 else NODES)
-    folder_of_code = task_folder.absolute() if task_folder else None
+    nodes = nodes or (len(hosts) if len(hosts) > 1 else DEFAULT_NODES)
+    code_dir = task_folder.absolute() if task_folder else None
     plan = ClusterPlan(
         nodes=nodes,
         hosts=hosts,
         base_port=base_port,
         name=name,
         data=Data(source=cast(Literal["digits", "mnist", "table"], data[0]), path=data[1], alpha=alpha, seed=seed),
-        task=TaskSettings(name=task, code=code_digest(task, folder_of_code)),
-        code=folder_of_code,
-        privacy=privacy_for(nodes),
+        task=TaskSettings(name=task, code=code_digest(task, code_dir)),
+        code=code_dir,
+        privacy=default_privacy(nodes),
     )
     files = create_cluster(folder, plan)
     click.echo(
         f"{folder}: created the cluster {name} with {nodes} node{'s' if nodes > 1 else ''}\n"
         f"Run all nodes in this terminal, until Ctrl-C:\n"
-        f"  {program()} run --all {shlex.quote(str(folder))}\n"
+        f"  {program_command()} run --all {shlex.quote(str(folder))}\n"
         f"Or start each node separately, here or on a machine with its directory:\n"
-        f"  {program()} run --config {shlex.quote(str(files[0]))}\n"
+        f"  {program_command()} run --config {shlex.quote(str(files[0]))}\n"
         f"Watch the status:\n"
-        f"  {program()} status --config {shlex.quote(str(files[0]))} --watch\n"
+        f"  {program_command()} status --config {shlex.quote(str(files[0]))} --watch\n"
         f"Keep {folder / 'ca' / 'ca.key'} off the nodes' machines: it issues member certificates."
     )

@@ -11,14 +11,14 @@ from appliance.common.clock import Clock, system_clock
 from appliance.common.ids import Monotonic, NodeName
 from appliance.systemd.journal import PRIORITIES, JournalHandler, PlainFormatter
 
-REPEATED_EVERY_S = 60.0
-_REMEMBERED = 256
+REPEAT_INTERVAL_S = 60.0
+_MAX_TRACKED_MESSAGES = 256
 
 
-def set_up(node: NodeName, level: str) -> JournalHandler | None:
+def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
     """Configure logging for this process. Return the journal handler, or None if logging to standard error."""
-    handler, journal = _handler(node)
-    handler.addFilter(Repeats(system_clock))
+    handler, journal = _create_handler(node)
+    handler.addFilter(DuplicateFilter(system_clock))
     logging.basicConfig(handlers=[handler], force=True)
     set_level(level)
     # Below WARNING, asyncio's messages are only useful for debugging asyncio itself.
@@ -31,7 +31,7 @@ def set_level(level: str) -> None:
     logging.getLogger().setLevel(level.upper())
 
 
-def _handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
+def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
     if "JOURNAL_STREAM" in os.environ:
         try:
             journal = JournalHandler()
@@ -53,18 +53,18 @@ class PriorityFormatter(PlainFormatter):
         return "\n".join(priority + line for line in super().format(record).splitlines())
 
 
-class Repeats(logging.Filter):
+class DuplicateFilter(logging.Filter):
     """Suppresses identical messages for a minute; the next one that is logged reports the suppressed count.
 
     Records with ``is_news`` in their ``extra`` are never suppressed: if a peer goes down twice in a minute, both events
     should be logged.
     """
 
-    def __init__(self, clock: Clock, interval_s: float = REPEATED_EVERY_S) -> None:
+    def __init__(self, clock: Clock, interval_s: float = REPEAT_INTERVAL_S) -> None:
         super().__init__()
         self._clock = clock
         self._interval_s = interval_s
-        self._said: OrderedDict[Hashable, tuple[Monotonic, int]] = OrderedDict()
+        self._last_logged: OrderedDict[Hashable, tuple[Monotonic, int]] = OrderedDict()
         self._lock = threading.Lock()  # records come from several threads
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -73,14 +73,14 @@ class Repeats(logging.Filter):
             return True
         now, text = self._clock(), record.getMessage()
         with self._lock:
-            said_at, left_out = self._said.get((record.levelno, text), (None, 0))
-            if said_at is not None and now - said_at < self._interval_s:
-                self._said[record.levelno, text] = said_at, left_out + 1
+            logged_at, suppressed = self._last_logged.get((record.levelno, text), (None, 0))
+            if logged_at is not None and now - logged_at < self._interval_s:
+                self._last_logged[record.levelno, text] = logged_at, suppressed + 1
                 return False
-            self._said[record.levelno, text] = now, 0
-            self._said.move_to_end((record.levelno, text))
-            if len(self._said) > _REMEMBERED:
-                self._said.popitem(last=False)
-        if left_out:
-            record.msg, record.args = f"{text} ({left_out} duplicates suppressed)", ()
+            self._last_logged[record.levelno, text] = now, 0
+            self._last_logged.move_to_end((record.levelno, text))
+            if len(self._last_logged) > _MAX_TRACKED_MESSAGES:
+                self._last_logged.popitem(last=False)
+        if suppressed:
+            record.msg, record.args = f"{text} ({suppressed} duplicates suppressed)", ()
         return True

@@ -6,11 +6,11 @@ from typing import Any
 import click
 
 from appliance import __version__
-from appliance.cli.cpu_check import check_processor
+from appliance.cli.cpu_check import check_cpu
 from appliance.cli.options import PROGRAM
-from appliance.cli.stdout import check_what_is_written
+from appliance.cli.stdout import install_checked_stdout
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 
 _COMMANDS = {
     "init": "init",
@@ -31,11 +31,11 @@ _COMMANDS = {
     "pki": "pki",
 }
 """Maps each command to its module, in the order shown by ``--help``."""
-_ONLY_TRAINER = {"torch", "pyarrow", "dp_accounting", "scipy"}
+_TRAINER_ONLY_MODULES = {"torch", "pyarrow", "dp_accounting", "scipy"}
 """Modules that the p2pfl-node-core package does not include. Most commands don't need them."""
 
 
-class _Commands(click.Group):
+class _LazyGroup(click.Group):
     """Imports commands on demand, and reports an OperatorError as one line with exit status 1, without a traceback."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - override
@@ -49,25 +49,25 @@ class _Commands(click.Group):
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Help texts always show ``p2pfl-node`` as the program name, even under ``python -m``."""
-        check_what_is_written()
-        check_processor()
+        install_checked_stdout()
+        check_cpu()
         return super().main(*args, **{"prog_name": PROGRAM, **kwargs})
 
     def invoke(self, ctx: click.Context) -> object:
         try:
             return super().invoke(ctx)
         except OperatorError as error:
-            raise click.ClickException(shown(str(error))) from None
-        except ModuleNotFoundError as missing:
-            if missing.name not in _ONLY_TRAINER:
+            raise click.ClickException(escape_unprintable(str(error))) from None
+        except ModuleNotFoundError as import_error:
+            if import_error.name not in _TRAINER_ONLY_MODULES:
                 raise
             raise click.ClickException(
-                f"this command needs {missing.name}, which is not installed; install the package p2pfl-trainer, "
+                f"this command needs {import_error.name}, which is not installed; install the package p2pfl-trainer, "
                 "or use a Python that has it (/etc/sysconfig/p2pfl-trainer)"
             ) from None
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name=PROGRAM)
 def main() -> None:
     """Peer-to-peer federated learning without a central server.

@@ -11,13 +11,13 @@ import msgspec
 import safetensors.numpy
 from numpy.typing import NDArray
 
-from appliance.aggregation.distance import Distance, difference
-from appliance.aggregation.serialization import RESERVED
+from appliance.aggregation.distance import Distance, compare_models
+from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.cli.options import config_option
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.metrics import ACCURACY, MetricSpec
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry
@@ -28,16 +28,18 @@ from appliance.storage.files import write_atomically
 if TYPE_CHECKING:  # imports PyTorch (slow)
     from appliance.trainer.personalization.ensemble import PersonalizedModel
 
-COMMITTED_WITHIN_S = 60.0
-POLL_S = 0.2
+COMMIT_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.2
 VERSION = click.IntRange(min=0, max=2**62 - 1)
 study_option = click.option("--study", help="Study name.  [default: the most recently trained study]")
-NOTES = "p2pfl-node.json"
+METADATA_FILE = "p2pfl-node.json"
 """Name of the metadata file inside an exported .pt2 archive. Every export also writes the metadata to FILE.json."""
 
 
-_SERVICE = Path("/var/lib/p2pfl-trainer")
-_OWN = "this program includes a local model trained on one site's data alone; it should not leave that site"
+_TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
+_LOCAL_MODEL_WARNING = (
+    "this program includes a local model trained on one site's data alone; it should not leave that site"
+)
 
 
 @click.group(short_help="List, export, apply, compare and roll back models.")
@@ -62,35 +64,35 @@ def list_(file: Path, study: StudyName | None, *, as_json: bool) -> None:
     lineage = api.lineage(study)
     if not lineage:
         return
-    view = next((each.view for each in api.studies() if each.study.name == lineage[-1].study), None)
-    measure = ACCURACY if view is None else MetricSpec(view.watch, view.better)
+    view = next((details.view for details in api.studies() if details.study.name == lineage[-1].study), None)
+    metric = ACCURACY if view is None else MetricSpec(view.watch, view.better)
     click.echo("version  accuracy    loss   local  updates  time (UTC)        digest        disk")
     for entry in lineage:
-        click.echo(_line(entry, measure))
+        click.echo(_format_entry(entry, metric))
     if view is not None and view.best is not None:
-        click.echo(f"Version {view.best.version} is the best by {measure.name.replace('_', ' ')}.")
+        click.echo(f"Version {view.best.version} is the best by {metric.name.replace('_', ' ')}.")
 
 
-def _line(entry: LineageEntry, measure: MetricSpec) -> str:
-    when = datetime.fromtimestamp(entry.committed_at, UTC).strftime("%Y-%m-%d %H:%M")
+def _format_entry(entry: LineageEntry, metric: MetricSpec) -> str:
+    timestamp = datetime.fromtimestamp(entry.committed_at, UTC).strftime("%Y-%m-%d %H:%M")
     note = (
         ""
         if entry.rolled_back_to is None
-        else f"\n         rolled back to version {entry.rolled_back_to}: {shown(entry.because)}"
+        else f"\n         rolled back to version {entry.rolled_back_to}: {escape_unprintable(entry.because)}"
     )
-    judged = f"{'-':>8}  {'-':>6}"
+    global_metrics = f"{'-':>8}  {'-':>6}"
     if entry.metrics is not None:
         accuracy = f"{entry.metrics.accuracy:.4f}" if entry.metrics.has_accuracy else "-"
-        judged = f"{accuracy:>8}  {entry.metrics.loss:6.4f}"
-        more = {measure.name: measure.value_of(entry.metrics)} if measure.name not in ("accuracy", "loss") else {}
-        figures = (more | entry.metrics.own).items()
-        own = ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in figures if value is not None)
-        note = (own and f"\n         {own}") + note
-    value = None if entry.answer is None else measure.value_of(entry.answer)
-    here = "-" if value is None else f"{value:.4f}"
+        global_metrics = f"{accuracy:>8}  {entry.metrics.loss:6.4f}"
+        extra = {metric.name: metric.get_value(entry.metrics)} if metric.name not in ("accuracy", "loss") else {}
+        values = (extra | entry.metrics.own).items()
+        extra_text = ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in values if value is not None)
+        note = (extra_text and f"\n         {extra_text}") + note
+    value = None if entry.answer is None else metric.get_value(entry.answer)
+    local_metric = "-" if value is None else f"{value:.4f}"
     return (
-        f"{entry.version:7}  {judged}  {here:>6}  {entry.updates:3}/{entry.members:<3}  "
-        f"{when}  {entry.digest.removeprefix('sha256:')[:12]}  {'yes' if entry.here else '-':4}{note}"
+        f"{entry.version:7}  {global_metrics}  {local_metric:>6}  {entry.updates:3}/{entry.members:<3}  "
+        f"{timestamp}  {entry.digest.removeprefix('sha256:')[:12]}  {'yes' if entry.here else '-':4}{note}"
     )
 
 
@@ -115,58 +117,60 @@ def export(
     """Export model VERSION to a file, verified against its digest, with its lineage entry as metadata."""
     if own and form != "torch":
         raise OperatorError("--own combines two models into one program: add --format torch")
-    config, notes_file = load(file), out.with_name(out.name + ".json")
-    _keep_safe(out, notes_file, force=force)
+    config, metadata_file = load(file), out.with_name(out.name + ".json")
+    _check_overwrite(out, metadata_file, force=force)
     api = NodeApi(config.state)
-    entry = api.entry(version, study)
+    entry = api.lineage_entry(version, study)
     content = api.model(entry)
-    notes = _notes(entry, config.cluster.name, form)
+    metadata = _export_metadata(entry, config.cluster.name, form)
     if form == "torch":
         from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch
-        from appliance.trainer.export import TORCH_VERSION, program_of  # noqa: PLC0415 - imports PyTorch
-        from appliance.trainer.personalization.ensemble import kept_for  # noqa: PLC0415 - imports PyTorch
+        from appliance.trainer.export import TORCH_VERSION, export_program  # noqa: PLC0415 - imports PyTorch
+        from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch
 
-        learned = api.study(entry.study).study
-        settings = learned.task
+        study_config = api.study(entry.study).study
+        settings = study_config.task
         # Record the PyTorch version: exported programs are not guaranteed to load in another one.
-        more = {"task": settings, "torch": TORCH_VERSION, **({"warning": _OWN} if own else {})}
-        notes = _notes(entry, config.cluster.name, form, **more)
-        kept = kept_for(_trainers_folder(config), entry.study, entry.digest) if own else None
+        extra = {"task": settings, "torch": TORCH_VERSION, **({"warning": _LOCAL_MODEL_WARNING} if own else {})}
+        metadata = _export_metadata(entry, config.cluster.name, form, **extra)
+        personalized = load_personalized(_trainer_dir(config), entry.study, entry.digest) if own else None
         if settings.data not in config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to test the program")
         task = task_loader.load(settings, config.data[settings.data], config.state / "data", config.studies.code)
-        content = program_of(task, content, {NOTES: notes.decode()}, learned.training.seed, kept)
-    for path, written in ((out, content), (notes_file, notes + b"\n")):
-        write_atomically(path, written, 0o644, may_replace=force)
+        content = export_program(
+            task, content, {METADATA_FILE: metadata.decode()}, study_config.training.seed, personalized
+        )
+    for path, written in ((out, content), (metadata_file, metadata + b"\n")):
+        write_atomically(path, written, 0o644, overwrite=force)
         if path.read_bytes() != written:
             raise OperatorError(f"{path} differs from what was written to it; check the disk")
-    click.echo(f"{out}: version {version}, {form}, {len(content)} bytes; {notes_file}: metadata")
+    click.echo(f"{out}: version {version}, {form}, {len(content)} bytes; {metadata_file}: metadata")
 
 
-def _trainers_folder(config: Config) -> Path:
+def _trainer_dir(config: Config) -> Path:
     """Return the trainer's state directory. The installed trainer service has a separate one."""
-    own = config.state / "trainer"
-    return _SERVICE if config.state == INSTALLED and not own.exists() else own
+    default = config.state / "trainer"
+    return _TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
 
 
-def _keep_safe(*paths: Path, force: bool) -> None:
+def _check_overwrite(*paths: Path, force: bool) -> None:
     for path in paths:
         if path.exists() and not force:
             raise OperatorError(f"{path} already exists; use --force to overwrite it")
 
 
-def _notes(entry: LineageEntry, cluster: str, form: str, **more: object) -> bytes:
+def _export_metadata(entry: LineageEntry, cluster: str, file_format: str, **extra: object) -> bytes:
     """Return an export's metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
     lineage = {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in ("here", "answer")}
-    notes = {
+    metadata = {
         "cluster": cluster,
         "version": entry.version,
         "digest": entry.digest,
-        "format": form,
+        "format": file_format,
         "lineage": lineage,
-        **more,
+        **extra,
     }
-    return msgspec.json.format(msgspec.json.encode(notes), indent=2)
+    return msgspec.json.format(msgspec.json.encode(metadata), indent=2)
 
 
 @model.command()
@@ -187,30 +191,32 @@ def predict(
     """
     from appliance.trainer.tabular.predict import predict as predict_table  # noqa: PLC0415 - imports PyTorch (slow)
 
-    _keep_safe(out, force=force)
+    _check_overwrite(out, force=force)
     config = load(file)
     api = NodeApi(config.state)
-    entry = api.entry(version, study)
+    entry = api.lineage_entry(version, study)
     task = api.study(entry.study).study.task
     if task.name != "tabular":
         raise OperatorError(f"the study {entry.study} does not use tabular data; export its model instead")
-    here = config.data.get(task.data)
-    own, by = _own_part(config, entry) if "classes" in task.options and not common else (None, "")
+    data_config = config.data.get(task.data)
+    personalized, model_description = (
+        _load_personalized_model(config, entry) if "classes" in task.options and not common else (None, "")
+    )
     content = api.model(entry)
-    rows, figures = predict_table(task.options, content, table, out, here, own=own)
+    rows, summary = predict_table(task.options, content, table, out, data_config, personalized=personalized)
     click.echo(f"{out}: {rows} rows")
-    for name, figure in figures.items():
-        click.echo(f"{figure:8.15g} {shown(name)}")
-    if by:
-        click.echo(f"predicted by {by}")
+    for name, value in summary.items():
+        click.echo(f"{value:8.15g} {escape_unprintable(name)}")
+    if model_description:
+        click.echo(f"predicted by {model_description}")
 
 
-def _own_part(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
+def _load_personalized_model(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel | None", str]:
     """Return this site's personalized model for a global model, if any, and a description of the model in use."""
-    from appliance.trainer.personalization.ensemble import kept_for  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.personalization.ensemble import load_personalized  # noqa: PLC0415 - imports PyTorch (slow)
 
     try:
-        return kept_for(_trainers_folder(config), entry.study, entry.digest), "the global and the local model"
+        return load_personalized(_trainer_dir(config), entry.study, entry.digest), "the global and the local model"
     except OperatorError as error:
         return None, f"the global model only: {error}"
 
@@ -223,13 +229,13 @@ def _own_part(config: Config, entry: LineageEntry) -> tuple["PersonalizedModel |
 def diff(file: Path, first: Version, second: Version, study: StudyName | None) -> None:
     """Compare model versions A and B: the distance per tensor, and the metrics of both."""
     api = NodeApi(load(file).state)
-    entries = [api.entry(version, study) for version in (first, second)]
-    found = difference(*(_network(api.model(entry)) for entry in entries))
-    width = max(len(name) for name in (*found.tensors, "all"))
+    entries = [api.lineage_entry(version, study) for version in (first, second)]
+    result = compare_models(*(_network_tensors(api.model(entry)) for entry in entries))
+    width = max(len(name) for name in (*result.tensors, "all"))
     click.echo(f"{'tensor':{width}}  {'L2 of B - A':>12}  {'relative':>9}  {'max abs':>9}")
-    for name, distance in {**found.tensors, "all": found.whole}.items():
-        click.echo(f"{name:{width}}  {_numbers(distance)}")
-    click.echo(f"cosine similarity of A and B: {found.cosine:.6f}")
+    for name, distance in {**result.tensors, "all": result.overall}.items():
+        click.echo(f"{name:{width}}  {_format_distance(distance)}")
+    click.echo(f"cosine similarity of A and B: {result.cosine:.6f}")
     for entry in entries:
         if entry.metrics is None:
             click.echo(f"version {entry.version}: not evaluated yet")
@@ -237,14 +243,14 @@ def diff(file: Path, first: Version, second: Version, study: StudyName | None) -
             click.echo(f"version {entry.version}: {entry.metrics}")
 
 
-def _network(content: bytes) -> Mapping[str, NDArray[Any]]:
+def _network_tensors(content: bytes) -> Mapping[str, NDArray[Any]]:
     """Return the network's tensors without the aggregation strategy's state, which only some models include."""
     tensors = safetensors.numpy.load(content)
-    return {name: tensor for name, tensor in tensors.items() if not name.startswith(RESERVED)}
+    return {name: tensor for name, tensor in tensors.items() if not name.startswith(STATE_PREFIX)}
 
 
-def _numbers(distance: Distance) -> str:
-    return f"{distance.norm:12.6g}  {distance.relative:9.3g}  {distance.largest:9.3g}"
+def _format_distance(distance: Distance) -> str:
+    return f"{distance.norm:12.6g}  {distance.relative:9.3g}  {distance.max_abs:9.3g}"
 
 
 @model.command()
@@ -253,16 +259,16 @@ def _numbers(distance: Distance) -> str:
 def rollback(file: Path, version: Version) -> None:
     """Roll the active study back to model VERSION, and wait until the rollback is committed."""
     api = NodeApi(load(file).state)
-    newest = max((entry.version for entry in api.lineage()), default=-1)
-    api.ask(RollBack(version))
+    latest = max((entry.version for entry in api.lineage()), default=-1)
+    api.submit_request(RollBack(version))
     click.echo(f"rollback requested; waiting for a quorum to store version {version}")
-    end = time.monotonic() + COMMITTED_WITHIN_S
-    while time.monotonic() < end:
+    deadline = time.monotonic() + COMMIT_TIMEOUT_S
+    while time.monotonic() < deadline:
         for entry in api.lineage():
-            if entry.version > newest and entry.rolled_back_to == version:
+            if entry.version > latest and entry.rolled_back_to == version:
                 click.echo(f"version {entry.version} is a copy of version {version}; the next round starts from it")
                 return
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     raise OperatorError(
         f"the rollback to version {version} was not committed: no quorum stores the model, or the leader changed; "
         "check p2pfl-node model list, and try again"

@@ -23,11 +23,11 @@ config_option = click.option(
 )
 
 
-def program() -> str:
+def program_command() -> str:
     """Return the command that invokes this program: its name if it is on the PATH, else the current invocation."""
-    called = sys.argv[0]
-    found = shutil.which(PROGRAM)
-    if Path(called).name == "__main__.py":
-        return PROGRAM if found else f"{shlex.quote(sys.executable)} -m p2pfl_node"
-    is_found = found is not None and Path(found).resolve() == Path(called).resolve()
-    return PROGRAM if is_found or Path(called).name != PROGRAM else shlex.quote(called)
+    argv0 = sys.argv[0]
+    on_path = shutil.which(PROGRAM)
+    if Path(argv0).name == "__main__.py":
+        return PROGRAM if on_path else f"{shlex.quote(sys.executable)} -m p2pfl_node"
+    is_same_program = on_path is not None and Path(on_path).resolve() == Path(argv0).resolve()
+    return PROGRAM if is_same_program or Path(argv0).name != PROGRAM else shlex.quote(argv0)

@@ -9,20 +9,20 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from appliance.cli.options import config_option
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
-from appliance.pki.authority import Authority, certificate_pem, key_pem, new_key, request_pem
+from appliance.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
-from appliance.pki.certificates import MALFORMED, cluster_of, node_name_of
+from appliance.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name
 from appliance.pki.identity import read_certificate
 from appliance.pki.trust_store import TrustStore
 from appliance.storage.files import write_atomically
-from appliance.storage.secret_files import read_file, read_guarded
+from appliance.storage.secret_files import read_file, read_secret
 
 _FILE = click.Path(path_type=Path)
-_SOON_DAYS = 30
-_authority = click.option("--ca", "folder", type=_FILE, required=True, help="CA directory, with ca.pem and ca.key.")
+_RENEW_WARNING_DAYS = 30
+_ca_option = click.option("--ca", "folder", type=_FILE, required=True, help="CA directory, with ca.pem and ca.key.")
 
 
 @click.group()
@@ -35,13 +35,15 @@ def pki() -> None:
 def show(file: Path) -> None:
     """Show the node's certificate and trusted CAs, with their expiry dates."""
     config = load(file)
-    trust, known = TrustStore.read(config.identity.ca), config.state / "trust.pem"
-    revoked = (trust.merged(TrustStore.read(known)) if known.exists() else trust).revoked
+    trust, stored_trust = TrustStore.read(config.identity.ca), config.state / "trust.pem"
+    revoked = (trust.merged(TrustStore.read(stored_trust)) if stored_trust.exists() else trust).revoked
     for authority in trust.authorities:
-        click.echo(f"CA of {shown(cluster_of(authority))}: {_validity(authority)}, {config.identity.ca}")
+        click.echo(
+            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, {config.identity.ca}"
+        )
     certificate = read_certificate(config.identity.certificate)
-    validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _validity(certificate)
-    click.echo(f"{node_name_of(certificate)}: {validity}, {config.identity.certificate}")
+    validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _format_validity(certificate)
+    click.echo(f"{get_node_name(certificate)}: {validity}, {config.identity.certificate}")
 
 
 @pki.command()
@@ -50,20 +52,20 @@ def show(file: Path) -> None:
 @click.option("--after", type=_FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
 def create(cluster: str, folder: Path, after: Path | None) -> None:
     """Create a CA for CLUSTER in DIR (ca.pem, ca.key). Keep ca.key off the nodes."""
-    key, certificate, both = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
-    _refuse_existing(key, certificate, both)
+    key, certificate, bundle = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
+    _require_absent(key, certificate, bundle)
     authority = Authority.create(cluster)
-    trust, former = TrustStore.of(authority), TrustStore.read(after) if after else None
-    _make_folder(folder)
+    trust, previous_trust = TrustStore.from_authority(authority), TrustStore.read(after) if after else None
+    _make_directory(folder)
     write_atomically(key, key_pem(authority.key), 0o600)
     write_atomically(certificate, trust.pem, 0o644)
     click.echo(f"{key}: keep it here and back it up")
-    if former is None:
+    if previous_trust is None:
         click.echo(f"{certificate}: copy it to every node")
         return
-    write_atomically(both, trust.pem + former.pem, 0o644)
+    write_atomically(bundle, trust.pem + previous_trust.pem, 0o644)
     click.echo(
-        f"{both}: copy it to every node, replacing ca.pem\n"
+        f"{bundle}: copy it to every node, replacing ca.pem\n"
         "then renew each node's certificate with the new CA\n"
         f"{certificate}: finally copy it to every node, replacing ca.pem"
     )
@@ -75,17 +77,17 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
 def csr(node: str, folder: Path) -> None:
     """Generate a private key (node.key) and a certificate signing request (node.csr) for NODE in DIR."""
     key, request = folder / "node.key", folder / "node.csr"
-    _refuse_existing(key, request)
-    private = new_key()
-    content = request_pem(node, private)
-    _make_folder(folder)
-    write_atomically(key, key_pem(private), 0o600)
+    _require_absent(key, request)
+    private_key = generate_key()
+    content = csr_pem(node, private_key)
+    _make_directory(folder)
+    write_atomically(key, key_pem(private_key), 0o600)
     write_atomically(request, content, 0o644)
     click.echo(f"{request}: have the CA sign it: p2pfl-node pki issue --ca CA_DIR {request}\n{key}: keep it here")
 
 
 @pki.command()
-@_authority
+@_ca_option
 @click.option("--host", default="", help="The node's IP address, to include in the certificate.")
 @click.option("--out", type=_FILE, help="Output file.  [default: REQUEST with the suffix .pem]")
 @click.option("--renew", is_flag=True, help="Issue it even though the node already has a valid certificate.")
@@ -93,46 +95,46 @@ def csr(node: str, folder: Path) -> None:
 def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bool) -> None:
     """Issue a certificate for the signing request in REQUEST."""
     out = out or request.with_suffix(".pem")
-    _refuse_existing(out)
-    registry = CaStore.open(folder)
-    certificate = registry.authority.issue_from_request(read_file(request), host=host)
-    name = node_name_of(certificate) or ""
-    if not renew and registry.in_force(name, datetime.now(UTC)):
+    _require_absent(out)
+    ca_store = CaStore.open(folder)
+    certificate = ca_store.authority.issue_from_csr(read_file(request), host=host)
+    name = get_node_name(certificate) or ""
+    if not renew and ca_store.valid_certificates(name, datetime.now(UTC)):
         raise OperatorError(
             f"{request}: {name} has a valid certificate, and the holder of another one could impersonate {name}; "
             f"if this request really comes from {name}, add --renew"
         )
-    registry.record(certificate)
+    ca_store.record(certificate)
     write_atomically(out, certificate_pem(certificate), 0o644)
-    click.echo(f"{out}: {node_name_of(certificate)}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
+    click.echo(f"{out}: {get_node_name(certificate)}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
 
 
 @pki.command(name="list")
-@_authority
+@_ca_option
 def list_(folder: Path) -> None:
     """List the certificates that the CA has issued, and their status."""
-    registry = CaStore.open(folder)
-    revoked = registry.revoked
+    ca_store = CaStore.open(folder)
+    revoked = ca_store.crl
     click.echo(
-        f"CA of {shown(cluster_of(registry.authority.certificate))}: {_validity(registry.authority.certificate)}"
+        f"CA of {escape_unprintable(get_cluster_name(ca_store.authority.certificate))}: {_format_validity(ca_store.authority.certificate)}"
     )
-    for certificate in registry.issued():
-        state = "REVOKED" if certificate.serial_number in revoked.serials else _validity(certificate)
-        click.echo(f"{node_name_of(certificate)}: {state}, serial {certificate.serial_number:x}")
+    for certificate in ca_store.issued():
+        state = "REVOKED" if certificate.serial_number in revoked.serials else _format_validity(certificate)
+        click.echo(f"{get_node_name(certificate)}: {state}, serial {certificate.serial_number:x}")
 
 
 @pki.command()
-@_authority
+@_ca_option
 @click.argument("what", metavar="NODE_OR_FILE", nargs=-1, required=True)
 def revoke(folder: Path, what: tuple[str, ...]) -> None:
     """Revoke all certificates of a node, or the certificate in a file. Distribute the CRL afterwards."""
-    registry = CaStore.open(folder)
-    for each in what:
-        fresh = registry.revoke(each)
-        for certificate in fresh:
-            click.echo(f"{node_name_of(certificate)}, serial {certificate.serial_number:x}: revoked")
-        if not fresh:
-            click.echo(f"{each}: was revoked already")
+    ca_store = CaStore.open(folder)
+    for target in what:
+        newly_revoked = ca_store.revoke(target)
+        for certificate in newly_revoked:
+            click.echo(f"{get_node_name(certificate)}, serial {certificate.serial_number:x}: revoked")
+        if not newly_revoked:
+            click.echo(f"{target}: was revoked already")
     path = folder / "revoked.pem"
     click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
 
@@ -153,10 +155,10 @@ def renew(file: Path) -> None:
     config = load(file)
     key, request = _new_key_path(config.identity.private_key), config.identity.certificate.with_suffix(".csr")
     # An old CSR from ``pki csr`` may be overwritten: it is useless without its key.
-    _refuse_existing(key)
-    private = new_key()
-    write_atomically(key, key_pem(private), 0o600)
-    write_atomically(request, request_pem(config.node, private), 0o644)
+    _require_absent(key)
+    private_key = generate_key()
+    write_atomically(key, key_pem(private_key), 0o600)
+    write_atomically(request, csr_pem(config.node, private_key), 0o644)
     click.echo(
         f"{request}: have the CA sign it: p2pfl-node pki issue --renew --ca CA_DIR --out new.pem {request.name}\n"
         f"then: p2pfl-node pki install --config {file} new.pem"
@@ -170,43 +172,43 @@ def install(file: Path, certificate: Path) -> None:
     """Install the renewed CERTIFICATE and its key. The running node reloads them automatically."""
     config = load(file)
     key = _new_key_path(config.identity.private_key)
-    fresh, content = read_certificate(certificate), read_guarded(key)
+    renewed, content = read_certificate(certificate), read_secret(key)
     try:
-        belongs = load_pem_private_key(content, None).public_key() == fresh.public_key()
-    except MALFORMED:
+        key_matches = load_pem_private_key(content, None).public_key() == renewed.public_key()
+    except X509_ERRORS:
         raise OperatorError(f"{key}: is not a private key; generate a new one: p2pfl-node pki renew") from None
     if (
-        not belongs
-        or node_name_of(fresh) != config.node
-        or TrustStore.read(config.identity.ca).issuer_of(fresh) is None
+        not key_matches
+        or get_node_name(renewed) != config.node
+        or TrustStore.read(config.identity.ca).find_issuer(renewed) is None
     ):
         raise OperatorError(f"{certificate}: does not match this node's signing request or CA; nothing was changed")
     write_atomically(config.identity.private_key, content, 0o600)
-    write_atomically(config.identity.certificate, certificate_pem(fresh), 0o644)
+    write_atomically(config.identity.certificate, certificate_pem(renewed), 0o644)
     key.unlink()
     config.identity.certificate.with_suffix(".csr").unlink(missing_ok=True)
-    click.echo(f"{config.identity.certificate}: {_validity(fresh)}; a running node uses it within seconds")
+    click.echo(f"{config.identity.certificate}: {_format_validity(renewed)}; a running node uses it within seconds")
 
 
 def _new_key_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.new")
 
 
-def _validity(certificate: x509.Certificate) -> str:
-    end = certificate.not_valid_after_utc
-    days = (end - datetime.now(UTC)).days
+def _format_validity(certificate: x509.Certificate) -> str:
+    expires_at = certificate.not_valid_after_utc
+    days = (expires_at - datetime.now(UTC)).days
     if days < 0:
-        return f"EXPIRED on {end:%Y-%m-%d}"
-    return f"valid until {end:%Y-%m-%d} ({days} days left{', RENEW IT' if days < _SOON_DAYS else ''})"
+        return f"EXPIRED on {expires_at:%Y-%m-%d}"
+    return f"valid until {expires_at:%Y-%m-%d} ({days} days left{', RENEW IT' if days < _RENEW_WARNING_DAYS else ''})"
 
 
-def _refuse_existing(*files: Path) -> None:
+def _require_absent(*files: Path) -> None:
     for file in files:
         if file.exists():
             raise OperatorError(f"{file}: already exists and is never overwritten; move it away first")
 
 
-def _make_folder(folder: Path) -> None:
+def _make_directory(folder: Path) -> None:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:

@@ -9,37 +9,37 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 
-_ENDLESS = 1_000_000
+_UNLIMITED_WIDTH = 1_000_000
 
 
-def is_read_by_people() -> bool:
+def stdout_is_tty() -> bool:
     """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
-class _Console(Console):
+class _SanitizingConsole(Console):
     """A console that escapes control characters, because text may come from another site or from a file."""
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
-        if isinstance(renderable, Text) and (plain := _plain(renderable.plain)) != renderable.plain:
-            renderable = Text(plain, renderable.style, overflow=renderable.overflow, end=renderable.end)
+        if isinstance(renderable, Text) and (sanitized := _sanitize_lines(renderable.plain)) != renderable.plain:
+            renderable = Text(sanitized, renderable.style, overflow=renderable.overflow, end=renderable.end)
         return super().render(renderable, options)
 
 
-def _plain(text: str) -> str:
-    return "\n".join(map(shown, text.split("\n")))
+def _sanitize_lines(text: str) -> str:
+    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
 def console() -> Console:
     """Return the console for standard output."""
-    return _Console(highlight=False, width=None if is_read_by_people() else _ENDLESS)
+    return _SanitizingConsole(highlight=False, width=None if stdout_is_tty() else _UNLIMITED_WIDTH)
 
 
 def table(*headings: str, right: tuple[str, ...] = ()) -> Table:
     """Return an empty table. ``right`` lists the headings of the right-aligned columns."""
-    found = Table(box=SIMPLE_HEAD, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
+    result = Table(box=SIMPLE_HEAD, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     for heading in headings:
-        found.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
-    return found
+        result.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
+    return result

@@ -13,10 +13,10 @@ import click
 
 from appliance.cli import log_setup
 from appliance.cli.options import config_option
-from appliance.common.absence import listed
+from appliance.common.absence import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.local.cluster import LocalCluster, NodeProcess, interruptible, program
+from appliance.local.cluster import LocalCluster, NodeProcess, cli_command, exit_on_interrupt
 from appliance.operator.client import NodeApi
 from appliance.systemd.journal import JournalHandler
 
@@ -38,9 +38,9 @@ def run(file: Path, folder: Path | None, *, with_trainer: bool) -> None:
         _run_all(folder, with_trainer=with_trainer)
         return
     config = load(file)
-    journal = log_setup.set_up(config.node, config.logging.level)
-    _keep_memory_together()
-    trainer = program("trainer", "--config", file, "--parent", os.getpid()) if with_trainer else ()
+    journal = log_setup.configure_logging(config.node, config.logging.level)
+    _limit_malloc_arenas()
+    trainer = cli_command("trainer", "--config", file, "--parent", os.getpid()) if with_trainer else ()
     asyncio.run(_run(file, journal, trainer))
 
 
@@ -48,12 +48,12 @@ def run(file: Path, folder: Path | None, *, with_trainer: bool) -> None:
 @config_option
 def reload(file: Path) -> None:
     """Make the running node reload its configuration file, and print the changes."""
-    found = NodeApi(load(file).state).reload()
-    for change in found.applied:
+    result = NodeApi(load(file).state).reload()
+    for change in result.applied:
         click.echo(change)
-    for key in found.at_restart:
+    for key in result.at_restart:
         click.echo(f"{key}: takes effect after a restart", err=True)
-    if not found.applied and not found.at_restart:
+    if not result.applied and not result.at_restart:
         click.echo("nothing has changed")
 
 
@@ -62,20 +62,20 @@ def _run_all(folder: Path, *, with_trainer: bool) -> None:
     files = sorted(folder.glob("*/node.toml"))
     if not files:
         raise OperatorError(f"{folder}: no subdirectory has a node.toml; create a cluster with p2pfl-node init")
-    running = LocalCluster.running(files, in_terminal=True) if with_trainer else _nodes_alone(files)
-    with interruptible(), running as cluster:
+    running = LocalCluster.running(files, in_terminal=True) if with_trainer else _nodes_without_trainers(files)
+    with exit_on_interrupt(), running as cluster:
         try:
-            codes = cluster.wait()
+            exit_codes = cluster.wait()
         except KeyboardInterrupt:
-            codes = cluster.stop()
-    if wrong := [name for name, code in codes.items() if code != 0]:
-        raise OperatorError(f"{listed(wrong)} did not exit cleanly; see the log above")
+            exit_codes = cluster.stop()
+    if failed := [name for name, code in exit_codes.items() if code != 0]:
+        raise OperatorError(f"{format_names(failed)} did not exit cleanly; see the log above")
 
 
 @contextlib.contextmanager
-def _nodes_alone(files: Sequence[Path]) -> Iterator[LocalCluster]:
+def _nodes_without_trainers(files: Sequence[Path]) -> Iterator[LocalCluster]:
     """Start one node per configuration file, without trainers. Kill all nodes on exit."""
-    cluster = LocalCluster([NodeProcess.of(file) for file in files])
+    cluster = LocalCluster([NodeProcess.from_config(file) for file in files])
     try:
         for node in cluster.nodes:
             node.start(in_terminal=True)
@@ -94,20 +94,20 @@ async def _run(file: Path, journal: JournalHandler | None, trainer: Sequence[str
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def on_signal(number: int) -> None:
+    def on_signal(signum: int) -> None:
         if stop.is_set():
-            os._exit(128 + number)
-        logging.getLogger(__name__).info("%s: stopping", signal.Signals(number).name)
+            os._exit(128 + signum)
+        logging.getLogger(__name__).info("%s: stopping", signal.Signals(signum).name)
         stop.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal, number)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, on_signal, signum)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node installs its own handler
-    await run_node(load(file), stop, reread=lambda: load(file), journal=journal, trainer=trainer)
+    await run_node(load(file), stop, load_config=lambda: load(file), journal=journal, trainer=trainer)
 
 
-def _keep_memory_together() -> None:
+def _limit_malloc_arenas() -> None:
     """Limit glibc to two malloc arenas. With one arena per thread, freed models would waste 15 MB."""
-    library = ctypes.CDLL(None)
-    if hasattr(library, "mallopt"):
-        library.mallopt(_M_ARENA_MAX, 2)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_ARENA_MAX, 2)

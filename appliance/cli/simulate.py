@@ -21,15 +21,15 @@ from appliance.common.model_metadata import Gain, Metrics
 from appliance.common.settings import Aggregation, Data, StrategyName
 from appliance.common.study import Study
 from appliance.config.study_file import load_study
-from appliance.local.experiment.plots import are_possible, draw_all
+from appliance.local.experiment.plots import draw_all, is_available
 from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation import Simulation
-from appliance.operator.formatting import judged_by
+from appliance.operator.formatting import select_metric
 
-ROUNDS = 10
+DEFAULT_ROUNDS = 10
 
 
-class _Several(click.Option):
+class _RepeatableOption(click.Option):
     """A repeatable option whose default is declared as a single value."""
 
     def get_default(self, ctx: click.Context, call: bool = True) -> Any:
@@ -42,7 +42,7 @@ class _Several(click.Option):
 @click.option("--sites", type=click.IntRange(min=1), default=10, show_default=True, help="Number of sites.")
 @click.option(
     "--data",
-    cls=_Several,
+    cls=_RepeatableOption,
     type=DataSource(),
     default="digits",
     show_default=True,
@@ -54,7 +54,9 @@ class _Several(click.Option):
     type=click.FloatRange(min=0, min_open=True),
     help="Split the data non-IID, with Dirichlet(alpha) label skew; smaller is more skewed.  [default: IID]",
 )
-@click.option("--rounds", type=click.IntRange(min=1), help=f"Number of rounds.  [default: the study's, or {ROUNDS}]")
+@click.option(
+    "--rounds", type=click.IntRange(min=1), help=f"Number of rounds.  [default: the study's, or {DEFAULT_ROUNDS}]"
+)
 @click.option(
     "--strategy",
     "strategies",
@@ -79,105 +81,114 @@ def simulate(
 
     The simulation uses the real task, training and aggregation code, but no nodes and no network.
     """
-    if plots is not None and not are_possible():
+    if plots is not None and not is_available():
         raise OperatorError("--plots needs matplotlib: pip install matplotlib")
     study = load_study(study_file)
-    if study.only_judges and not rounds:
+    if study.is_evaluation_only and not rounds:
         raise OperatorError("rounds.last is 0, so this study only evaluates: start it, or pass --rounds to train")
-    rounds, sites = rounds or study.rounds.last or ROUNDS, len(data) if len(data) > 1 else sites
+    rounds, sites = rounds or study.rounds.last or DEFAULT_ROUNDS, len(data) if len(data) > 1 else sites
     study = msgspec.structs.replace(study, rounds=msgspec.structs.replace(study.rounds, last=rounds))
-    chosen = {name: _aggregation(study, name, sites) for name in strategies or (study.aggregation.strategy,)}
-    with _learning(study, _shards(data, sites, alpha), code) as (simulation, progress):
+    aggregations = {
+        name: _aggregation_settings(study, name, sites) for name in strategies or (study.aggregation.strategy,)
+    }
+    with _open_simulation(study, _partition_data(data, sites, alpha), code) as (simulation, progress):
         curves = {
             name: list(progress.track(simulation.run(rounds, aggregation), rounds + 1, description=name))
-            for name, aggregation in chosen.items()
+            for name, aggregation in aggregations.items()
         }
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         gains = simulation.gains() if len(data) > 1 else ()
-    measure = judged_by(next(iter(curves.values()))[-1], study.rounds.measure)
-    quantity = measure.name.replace("_", " ")
-    click.echo(f"{study.name} on {sites} sites: {quantity} on all validation samples")
-    console().print(_table(curves, measure))
-    for text in simulation.went_back:
+    metric = select_metric(next(iter(curves.values()))[-1], study.rounds.monitored_metric)
+    metric_name = metric.name.replace("_", " ")
+    click.echo(f"{study.name} on {sites} sites: {metric_name} on all validation samples")
+    console().print(_metrics_table(curves, metric))
+    for text in simulation.rollbacks:
         click.echo(f"Rolled back {text}")
     if gains:
-        click.echo(f"\nBenefit of federation per site: {quantity} on its own validation set")
-        console().print(_gains(_names(data), gains, measure))
+        click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
+        console().print(_gains_table(_site_names(data), gains, metric))
     if plots is not None:
-        _draw(study, sites, curves, plots, measure)
+        _write_plots(study, sites, curves, plots, metric)
 
 
-def _aggregation(study: Study, strategy: StrategyName, sites: int) -> Aggregation:
-    found = msgspec.structs.replace(study.aggregation, strategy=strategy)
-    if found.least_updates > sites:
-        raise OperatorError(f"{strategy} needs {found.least_updates} sites to tolerate {found.attackers} Byzantine")
-    return found
+def _aggregation_settings(study: Study, strategy: StrategyName, sites: int) -> Aggregation:
+    settings = msgspec.structs.replace(study.aggregation, strategy=strategy)
+    if settings.min_updates > sites:
+        raise OperatorError(f"{strategy} needs {settings.min_updates} sites to tolerate {settings.attackers} Byzantine")
+    return settings
 
 
 @contextlib.contextmanager
-def _learning(study: Study, shards: Sequence[Data], code: Path | None) -> Iterator[tuple[Simulation, Progress]]:
+def _open_simulation(study: Study, shards: Sequence[Data], code: Path | None) -> Iterator[tuple[Simulation, Progress]]:
     """Load the data and yield the simulation with a progress bar. The data cache is deleted on exit."""
     columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
-    people = Console(stderr=True)
+    stderr_console = Console(stderr=True)
     with (
         tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache,
-        Progress(*columns, console=people, transient=True, disable=not people.is_terminal) as progress,
+        Progress(*columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal) as progress,
     ):
-        reading = progress.add_task("loading data", total=None)
+        loading = progress.add_task("loading data", total=None)
         simulation = Simulation(study, shards, Path(cache), code)
-        progress.remove_task(reading)
+        progress.remove_task(loading)
         yield simulation, progress
 
 
-def _table(curves: Mapping[StrategyName, Sequence[Metrics]], measure: MetricSpec) -> Table:
-    found = table("after round", *curves, right=("after round", *curves))
-    for number, reached in enumerate(zip(*curves.values(), strict=True)):
-        found.add_row(str(number), *(_figure(measure, metrics) for metrics in reached))
-    return found
+def _metrics_table(curves: Mapping[StrategyName, Sequence[Metrics]], metric: MetricSpec) -> Table:
+    result = table("after round", *curves, right=("after round", *curves))
+    for round_number, round_metrics in enumerate(zip(*curves.values(), strict=True)):
+        result.add_row(str(round_number), *(_format_metric(metric, metrics) for metrics in round_metrics))
+    return result
 
 
-def _shards(data: Sequence[tuple[str, Path | None]], sites: int, alpha: float | None) -> list[Data]:
+def _partition_data(data: Sequence[tuple[str, Path | None]], sites: int, alpha: float | None) -> list[Data]:
     """Return the data configuration of each site."""
     if len(data) == 1:
         source = cast(Literal["digits", "mnist", "table"], data[0][0])
-        return [Data(source, data[0][1], shard=number, shards=sites, alpha=alpha) for number in range(sites)]
+        return [Data(source, data[0][1], shard=index, shards=sites, alpha=alpha) for index in range(sites)]
     if alpha is not None or any(source != "table" for source, _ in data):
         raise OperatorError("--data can be repeated only with tables (one per site), and not together with --alpha")
     return [Data("table", path) for _, path in data]
 
 
-def _names(data: Sequence[tuple[str, Path | None]]) -> list[str]:
+def _site_names(data: Sequence[tuple[str, Path | None]]) -> list[str]:
     files = [path for _, path in data if path is not None]
     return [file.stem for file in files] if len({file.stem for file in files}) == len(files) else list(map(str, files))
 
 
-def _gains(names: Sequence[str], gains: Sequence[tuple[Gain, int]], measure: MetricSpec) -> Table:
-    numbers = ("samples", "local only", "global", "personalized", "loss reduction")
-    found = table("site", *numbers, right=numbers)
-    for name, (gain, rows) in zip(names, gains, strict=True):
-        reached = ["" if each is None else _figure(measure, each) for each in (gain.alone, gain.together, gain.own)]
-        saved = gain.why or f"{gain.saved:+.3f} ± {gain.error:.3f}"
-        found.add_row(Text(name), str(rows), *reached, Text(saved))
-    return found
+def _gains_table(names: Sequence[str], gains: Sequence[tuple[Gain, int]], metric: MetricSpec) -> Table:
+    headings = ("samples", "local only", "global", "personalized", "loss reduction")
+    result = table("site", *headings, right=headings)
+    for name, (gain, samples) in zip(names, gains, strict=True):
+        scores = [
+            "" if metrics is None else _format_metric(metric, metrics)
+            for metrics in (gain.alone, gain.together, gain.own)
+        ]
+        loss_reduction = gain.why or f"{gain.saved:+.3f} ± {gain.error:.3f}"
+        result.add_row(Text(name), str(samples), *scores, Text(loss_reduction))
+    return result
 
 
-def _figure(measure: MetricSpec, metrics: Metrics) -> str:
-    value = measure.value_of(metrics)
+def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:
+    value = metric.get_value(metrics)
     return "-" if value is None else f"{value:.4f}"
 
 
-def _line(name: str, curve: Sequence[Metrics], measure: MetricSpec) -> Line:
+def _chart_series(name: str, curve: Sequence[Metrics], metric: MetricSpec) -> Line:
     """Return a strategy's chart series, skipping rounds that lack this metric."""
-    values = {number: value for number, metrics in enumerate(curve) if (value := measure.value_of(metrics)) is not None}
+    values = {
+        round_number: value
+        for round_number, metrics in enumerate(curve)
+        if (value := metric.get_value(metrics)) is not None
+    }
     return Line(name, list(values), list(values.values()))
 
 
-def _draw(
-    study: Study, sites: int, curves: Mapping[StrategyName, Sequence[Metrics]], folder: Path, measure: MetricSpec
+def _write_plots(
+    study: Study, sites: int, curves: Mapping[StrategyName, Sequence[Metrics]], folder: Path, metric: MetricSpec
 ) -> None:
-    lines = [_line(name, curve, measure) for name, curve in curves.items()]
+    lines = [_chart_series(name, curve, metric) for name, curve in curves.items()]
     title = f"{study.name} on {sites} simulated sites"
-    chart = Chart(name=study.name, title=title, x_label="round", y_label=measure.name.replace("_", " "), lines=lines)
+    chart = Chart(name=study.name, title=title, x_label="round", y_label=metric.name.replace("_", " "), lines=lines)
     folder.mkdir(parents=True, exist_ok=True)
     for file in draw_all([chart], folder):
         click.echo(str(file))

@@ -9,12 +9,12 @@ from typing import Any
 import click
 
 
-class _Answer(io.RawIOBase):
+class _CheckedStdout(io.RawIOBase):
     """Raw standard output. A failed write aborts the command, and all later writes are discarded."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._is_lost = False
+        self._failed = False
 
     def fileno(self) -> int:
         return self._descriptor
@@ -26,27 +26,27 @@ class _Answer(io.RawIOBase):
         return True
 
     def write(self, content: Any, /) -> int:
-        if self._is_lost:
+        if self._failed:
             return len(content)
         try:
             return os.write(self._descriptor, content)
         except BrokenPipeError:
-            self._is_lost = True
+            self._failed = True
             # Exit silently, like other Unix tools, when a reader such as ``head`` closes the pipe.
             raise SystemExit(128 + signal.SIGPIPE) from None
         except OSError as error:
-            self._is_lost = True
+            self._failed = True
             raise click.ClickException(f"cannot write to standard output ({error.strerror})") from None
 
 
-def check_what_is_written() -> None:
+def install_checked_stdout() -> None:
     """Route standard output through ``_CheckedStdout``, unless a test or a host program has replaced it."""
     out = sys.stdout
     if not isinstance(out, io.TextIOWrapper) or out is not sys.__stdout__:
         return
     out.flush()
     sys.stdout = io.TextIOWrapper(
-        io.BufferedWriter(_Answer(out.fileno())),
+        io.BufferedWriter(_CheckedStdout(out.fileno())),
         encoding=out.encoding,
         errors="backslashreplace",  # escape characters that the encoding lacks instead of failing
         line_buffering=out.line_buffering or out.write_through,

@@ -45,16 +45,16 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     """
     os.nice(NICENESS)
     configs = [load(file) for file in files]
-    log_setup.set_up(configs[0].node, configs[0].logging.level)
-    from appliance.trainer.supervisor import Supervised, Supervisor, end_with  # noqa: PLC0415 - imports PyTorch
+    log_setup.configure_logging(configs[0].node, configs[0].logging.level)
+    from appliance.trainer.supervisor import SupervisedProcess, Supervisor, exit_with_parent  # noqa: PLC0415 - imports PyTorch
 
     if parent is not None:
-        end_with(parent)
+        exit_with_parent(parent)
     Supervisor(
         [
-            Supervised(
+            SupervisedProcess(
                 Approvals(file.parent, config.studies.accept),
-                functools.partial(_session, config, folder or config.state / "trainer"),
+                functools.partial(_create_session, config, folder or config.state / "trainer"),
                 config.state / SOCKET,
                 folder or config.state / "trainer",
             )
@@ -63,12 +63,16 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     ).run()
 
 
-def _session(config: Config, folder: Path, study: Study) -> "Session":
+def _create_session(config: Config, folder: Path, study: Study) -> "Session":
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.session import Session, trainer_for  # noqa: PLC0415 - as above
+    from appliance.trainer.session import Session, create_trainer  # noqa: PLC0415 - as above
 
-    log_setup.set_up(config.node, config.logging.level)
-    learner = trainer_for(study, config.data, config.trainer, folder, config.studies.code)
-    save_s = config.trainer.checkpoint_s
-    own = None if study.only_judges else LocalModel(learner, study, folder, save_s=save_s, clock=system_clock)
-    return Session(learner, save_s, folder / "checkpoint", system_clock, own=own)
+    log_setup.configure_logging(config.node, config.logging.level)
+    study_trainer = create_trainer(study, config.data, config.trainer, folder, config.studies.code)
+    checkpoint_interval_s = config.trainer.checkpoint_s
+    local_model = (
+        None
+        if study.is_evaluation_only
+        else LocalModel(study_trainer, study, folder, save_interval_s=checkpoint_interval_s, clock=system_clock)
+    )
+    return Session(study_trainer, checkpoint_interval_s, folder / "checkpoint", system_clock, local_model=local_model)

@@ -19,12 +19,12 @@ Absence = Literal[
     "late",
     "repeated",
 ]
-AWAY: tuple[Absence, ...] = ("down", "stopped")
+OFFLINE_REASONS: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
 
 # These texts must stay byte for byte: they become part of a finished study's state (``appliance.rounds.studies``), and
 # nodes of different releases compare the hashes of their snapshots.
-REASONS: dict[Absence, str] = {
+ABSENCE_TEXTS: dict[Absence, str] = {
     "down": "down",
     "stopped": "stopped by its operator",
     "unreachable": "its mesh port can't be reached",
@@ -38,39 +38,41 @@ REASONS: dict[Absence, str] = {
     "late": "it did not finish in time",
     "repeated": "it was not in the first sum on this model",
 }
-REFUSED = "it has refused the study"
+STUDY_REFUSED_TEXT = "it has refused the study"
 """Shown instead of the text for "approval" once the site's operator has refused the study."""
 
 
-def roll_call(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:
+def format_participation(members: int, updates: int, absent: Mapping[NodeName, Absence]) -> str:
     """Return a summary such as "5 members, 4 updates: missing node4 (its disk is full)".
 
     Rejected and lost updates are only counted: updates are anonymous, so their senders are unknown.
     """
     text = f"{members} member{'' if members == 1 else 's'}, {updates} update{'' if updates == 1 else 's'}"
     if absent:
-        text += f": missing {', '.join(f'{node} ({REASONS[why]})' for node, why in sorted(absent.items()))}"
-    nameless = members - updates - len(absent)
-    if nameless > 0:
-        text += f"{', and' if absent else ':'} {nameless} rejected or lost in transit"
+        text += (
+            f": missing {', '.join(f'{node} ({ABSENCE_TEXTS[absence]})' for node, absence in sorted(absent.items()))}"
+        )
+    unaccounted = members - updates - len(absent)
+    if unaccounted > 0:
+        text += f"{', and' if absent else ':'} {unaccounted} rejected or lost in transit"
     return text
 
 
-def still_training(expected: int, training: Collection[NodeName], kind: str = "train") -> str:
+def format_training_progress(expected: int, training: Collection[NodeName], kind: str = "train") -> str:
     """Return a summary such as "4 of 5 have finished training, not yet node3". ``kind`` is a ``RoundKind``."""
     done = "evaluated the model" if kind == "judge" else "finished training"
     text = f"{expected - len(training)} of {expected} have {done}"
-    return f"{text}, not yet {listed(training)}" if training else text
+    return f"{text}, not yet {format_names(training)}" if training else text
 
 
-def listed(nodes: Collection[NodeName], link: str = "and") -> str:
+def format_names(nodes: Collection[NodeName], conjunction: str = "and") -> str:
     """Return the sorted names as a list in prose, such as "node1, node2 and node3"."""
     *first, last = sorted(nodes)
-    return f"{', '.join(first)} {link} {last}" if first else last
+    return f"{', '.join(first)} {conjunction} {last}" if first else last
 
 
-def any_of(nodes: Collection[NodeName], needed: int) -> str:
+def format_any_of(nodes: Collection[NodeName], needed: int) -> str:
     """Return a text such as "2 of node1, node2 and node3", or only the names if all of them are needed."""
     if needed >= len(nodes):
-        return listed(nodes)
-    return f"{'one' if needed == 1 else needed} of {listed(nodes)}"
+        return format_names(nodes)
+    return f"{'one' if needed == 1 else needed} of {format_names(nodes)}"

@@ -12,25 +12,25 @@ from collections.abc import Iterable
 import msgspec
 from msgspec import Struct
 
-Content = bytes | bytearray | memoryview
+BytesLike = bytes | bytearray | memoryview
 """A bytes-like object. A memoryview must be contiguous, with an item size of 1."""
 
 Parts = tuple[bytes | memoryview, ...]
 """A byte string as a sequence of separate buffers."""
 
-NOTHING = memoryview(b"")
+EMPTY_VIEW = memoryview(b"")
 
-_PIECE = 1024 * 1024
+_CHUNK_BYTES = 1024 * 1024
 
 
-def encode_parts(content: Struct) -> Parts:
+def encode_parts(struct: Struct) -> Parts:
     """Encode a struct as msgpack. Its large field, if it has one, becomes the last part and is not copied."""
-    name = _large_field(type(content))
+    name = _large_field(type(struct))
     if name is None:
-        return (msgspec.msgpack.encode(content),)
-    large: memoryview = getattr(content, name)
-    rest = msgspec.msgpack.encode(msgspec.structs.replace(content, **{name: NOTHING}))
-    return rest[: -len(_bin_head(0))] + _bin_head(len(large)), large
+        return (msgspec.msgpack.encode(struct),)
+    large: memoryview = getattr(struct, name)
+    rest = msgspec.msgpack.encode(msgspec.structs.replace(struct, **{name: EMPTY_VIEW}))
+    return rest[: -len(_bin_header(0))] + _bin_header(len(large)), large
 
 
 def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
@@ -40,15 +40,15 @@ def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
         parts: buffers with an item size of 1.
         length: their total length.
     """
-    buffer = blank(length)
+    buffer = allocate_buffer(length)
     for part in parts:
         view = memoryview(part)
-        for start in range(0, len(view), _PIECE):
-            buffer.write(view[start : start + _PIECE])
+        for start in range(0, len(view), _CHUNK_BYTES):
+            buffer.write(view[start : start + _CHUNK_BYTES])
     return buffer.getvalue()
 
 
-def blank(length: int) -> io.BytesIO:
+def allocate_buffer(length: int) -> io.BytesIO:
     """Return a zero-filled buffer whose ``getvalue`` does not copy: CPython's BytesIO shares its bytes object.
 
     Converting a bytearray to bytes would take a copy, which costs as much as encrypting it.
@@ -57,12 +57,12 @@ def blank(length: int) -> io.BytesIO:
 
 
 @functools.cache
-def _large_field(kind: type[Struct]) -> str | None:
-    fields = msgspec.structs.fields(kind)
+def _large_field(struct_type: type[Struct]) -> str | None:
+    fields = msgspec.structs.fields(struct_type)
     return fields[-1].name if fields and fields[-1].type is memoryview else None
 
 
-def _bin_head(length: int) -> bytes:
+def _bin_header(length: int) -> bytes:
     """Return the msgpack header for ``length`` bytes (msgpack specification, "bin format family")."""
     size, code = (1, 0xC4) if length < 2**8 else (2, 0xC5) if length < 2**16 else (4, 0xC6)
     return bytes([code]) + length.to_bytes(size, "big")

@@ -12,8 +12,8 @@ StudyName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 DataName = StudyName
 """The name by which a study refers to a dataset. Each site maps it to its own data."""
 
-LAST_TERM = 2**62 - 1
-Term = Annotated[int, Meta(ge=0, le=LAST_TERM)]
+MAX_TERM = 2**62 - 1
+Term = Annotated[int, Meta(ge=0, le=MAX_TERM)]
 Round = Annotated[int, Meta(ge=0, lt=2**62)]
 Version = Annotated[int, Meta(ge=0, lt=2**62)]
 
@@ -30,11 +30,11 @@ Monotonic = NewType("Monotonic", float)
 """Seconds on the monotonic clock of one process (invariant 10); never comparable to wall time."""
 
 
-def digest_of(content: bytes | bytearray | memoryview) -> Digest:
+def compute_digest(content: bytes | bytearray | memoryview) -> Digest:
     """Return the SHA-256 digest of a serialized model."""
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
-def short(digest: Digest) -> str:
+def short_digest(digest: Digest) -> str:
     """Return the first 12 hex digits of a digest, for display."""
     return digest.removeprefix("sha256:")[:12]

@@ -5,7 +5,7 @@ from collections.abc import Hashable
 
 from appliance.common.ids import Monotonic
 
-_REMEMBERED = 256
+_MAX_KEYS = 256
 
 
 class Throttle:
@@ -22,6 +22,6 @@ class Throttle:
             return False
         self._allowed_at[key] = now
         self._allowed_at.move_to_end(key)
-        if len(self._allowed_at) > _REMEMBERED:
+        if len(self._allowed_at) > _MAX_KEYS:
             self._allowed_at.popitem(last=False)
         return True

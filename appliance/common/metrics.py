@@ -13,9 +13,9 @@ from msgspec import Struct
 
 from appliance.common.model_metadata import MetricName, Metrics
 
-Better = Literal["higher", "lower"]
+MetricDirection = Literal["higher", "lower"]
 
-KNOWN: dict[MetricName, Better] = {
+BUILTIN_METRICS: dict[MetricName, MetricDirection] = {
     "accuracy": "higher",
     "f1": "higher",
     "auroc": "higher",
@@ -33,35 +33,37 @@ class MetricSpec(Struct, frozen=True):
     """
 
     name: MetricName
-    better: Better
+    better: MetricDirection
 
     @property
-    def is_share(self) -> bool:
+    def is_proportion(self) -> bool:
         """Whether this metric ranges from 0 to 1 for every task."""
-        return self.name in KNOWN and self != LOSS
+        return self.name in BUILTIN_METRICS and self != LOSS
 
-    def value_of(self, metrics: Metrics) -> float | None:
+    def get_value(self, metrics: Metrics) -> float | None:
         """Return this metric's value; None if it is undefined for the task or for the evaluated samples."""
         if self.name == "accuracy" and not metrics.has_accuracy:
             return None
-        value: float | None = getattr(metrics, self.name) if self.name in KNOWN else metrics.own.get(self.name)
+        value: float | None = (
+            getattr(metrics, self.name) if self.name in BUILTIN_METRICS else metrics.own.get(self.name)
+        )
         return value
 
-    def gain(self, present: float, former: float) -> float:
+    def improvement(self, current: float, previous: float) -> float:
         """Return by how much ``current`` is better than ``previous``; negative if it is worse."""
-        return present - former if self.better == "higher" else former - present
+        return current - previous if self.better == "higher" else previous - current
 
 
 ACCURACY = MetricSpec("accuracy", "higher")
 LOSS = MetricSpec("loss", "lower")
 
 
-def by_chance(share: float, rows: float) -> float:
+def margin_of_error(proportion: float, samples: float) -> float:
     """Return the margin of error of a proportion measured on ``samples`` samples: twice its standard error."""
-    return 2 * math.sqrt(max(0.0, share * (1 - share)) / max(1.0, rows))
+    return 2 * math.sqrt(max(0.0, proportion * (1 - proportion)) / max(1.0, samples))
 
 
-MEANS: tuple[MetricName, ...] = (
+REGRESSION_MEANS: tuple[MetricName, ...] = (
     "absolute error in spreads",
     "squared error in spreads",
     "rows in range",
@@ -71,7 +73,7 @@ MEANS: tuple[MetricName, ...] = (
 )
 """The means that sites report. Exactly this set marks a task as regression. The last one is equal for all rows."""
 
-TOLD: dict[MetricName, Better] = {
+REGRESSION_METRICS: dict[MetricName, MetricDirection] = {
     "R2": "higher",
     "absolute error": "lower",
     "RMSE": "lower",
@@ -79,30 +81,35 @@ TOLD: dict[MetricName, Better] = {
 }
 """The displayed regression metrics, which ``rounds.watch`` may name. R2 is the fraction of variance explained."""
 
-_MOST = 100.0
+_MAX_LOG_SCALE = 100.0
 """Bound on the absolute logarithm of the scale. Every float32 is within it, but a site may report any value."""
-_LEAST_VARIANCE = 1e-6
+_MIN_VARIANCE = 1e-6
 """Relative to the mean square. A smaller variance has too few significant digits."""
 
 
-def told(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
+def display_metric_names(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
     """Return the display names of a task's custom metrics."""
     names = tuple(metrics)
-    return tuple(TOLD) if set(names) == set(MEANS) else names
+    return tuple(REGRESSION_METRICS) if set(names) == set(REGRESSION_MEANS) else names
 
 
-def measured(means: Mapping[MetricName, float]) -> dict[MetricName, float]:
+def derive_display_metrics(means: Mapping[MetricName, float]) -> dict[MetricName, float]:
     """Return a task's custom metrics for display: derived from the means for regression, otherwise unchanged.
 
     R2 is omitted if the target is constant.
     """
-    if means.keys() != set(MEANS):
+    if means.keys() != set(REGRESSION_MEANS):
         return dict(means)
-    absolute, squared, inside, label, squares, logarithm = (means[name] for name in MEANS)
-    spread, variance = math.exp(min(max(logarithm, -_MOST), _MOST)), squares - label**2
-    found = {"R2": 1 - squared / variance} if variance > _LEAST_VARIANCE * squares else {}
-    return found | {
-        "absolute error": absolute * spread,
-        "RMSE": math.sqrt(max(squared, 0.0)) * spread,
-        "share in range": inside,
+    absolute_error, squared_error, in_range, target_mean, target_mean_square, log_scale = (
+        means[name] for name in REGRESSION_MEANS
+    )
+    scale, variance = (
+        math.exp(min(max(log_scale, -_MAX_LOG_SCALE), _MAX_LOG_SCALE)),
+        target_mean_square - target_mean**2,
+    )
+    r2 = {"R2": 1 - squared_error / variance} if variance > _MIN_VARIANCE * target_mean_square else {}
+    return r2 | {
+        "absolute error": absolute_error * scale,
+        "RMSE": math.sqrt(max(squared_error, 0.0)) * scale,
+        "share in range": in_range,
     }

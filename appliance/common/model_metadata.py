@@ -11,26 +11,26 @@ from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, 
 Accuracy = Annotated[float, Meta(ge=0.0, le=1.0)]
 Loss = Annotated[float, Meta(ge=-1.7976931348623157e308, le=1.7976931348623157e308)]
 """Any finite number: a negative log-likelihood can be below 0."""
-MOST_SAMPLES = 10**12
-SampleCount = Annotated[int, Meta(ge=0, le=MOST_SAMPLES)]
-SampleTotal = Annotated[int, Meta(ge=0, le=MOST_SAMPLES * 100_000)]
+MAX_SAMPLES = 10**12
+SampleCount = Annotated[int, Meta(ge=0, le=MAX_SAMPLES)]
+SampleTotal = Annotated[int, Meta(ge=0, le=MAX_SAMPLES * 100_000)]
 """The total over a model's updates. The bound is wide enough for any counts that the updates may claim."""
-LATEST = 1e12
+MAX_WALL_TIME = 1e12
 """In seconds since the Unix epoch; later than any system clock can be set to."""
-WallTime = Annotated[float, Meta(ge=0.0, le=LATEST)]
+WallTime = Annotated[float, Meta(ge=0.0, le=MAX_WALL_TIME)]
 """Excludes NaN and infinity: JSON can't represent them, so a Byzantine leader could make the lineage unreadable."""
 
 Epsilon = Annotated[float, Meta(ge=0.0, le=1e9)]
 """The epsilon of differential privacy: a bound on what the models reveal about any single row."""
 
-MOST_CLASSES = 1000
+MAX_CLASSES = 1000
 """With more classes, a site's evaluation statistics would be larger than many models."""
-Classes = Annotated[int, Meta(ge=0, le=MOST_CLASSES)]
+ClassCount = Annotated[int, Meta(ge=0, le=MAX_CLASSES)]
 
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9 %._/()-]{0,39}\Z")]
 """The display name of a task's custom metric."""
-MOST_METRICS = 8
-MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MOST_METRICS)]
+MAX_METRICS = 8
+MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MAX_METRICS)]
 
 Encoding = Literal["float32", "float16", "int8"]
 """The wire encoding of an update's weights (``appliance.aggregation.compression``)."""
@@ -65,7 +65,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     auroc: Accuracy | None = None
     average_precision: Accuracy | None = None
     calibration_error: Accuracy | None = None
-    own: Annotated[dict[MetricName, Loss], Meta(max_length=MOST_METRICS)] = {}
+    own: Annotated[dict[MetricName, Loss], Meta(max_length=MAX_METRICS)] = {}
     usual: Accuracy | None = None
 
     @property
@@ -76,8 +76,8 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     def __str__(self) -> str:
         """Format the accuracy, the loss and the custom metrics."""
         accuracy = f"accuracy {self.accuracy:.4f}, " if self.has_accuracy else ""
-        own = "".join(f", {name} {value:g}" for name, value in self.own.items())
-        return f"{accuracy}loss {self.loss:.4f}{own}"
+        custom = "".join(f", {name} {value:g}" for name, value in self.own.items())
+        return f"{accuracy}loss {self.loss:.4f}{custom}"
 
 
 class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="GlobalModel"):
@@ -125,7 +125,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     committed_at: WallTime
     duration_s: Annotated[float, Meta(ge=0.0, le=1e9)] = 0.0
     task: Annotated[str, Meta(max_length=300)] = ""
-    classes: Classes = 0
+    classes: ClassCount = 0
     judged: Metrics | None = None
     absent: Annotated[dict[NodeName, Absence], Meta(max_length=1000)] = {}
     rolled_back_to: Version | None = None
@@ -137,9 +137,9 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     epsilon: Epsilon = 0.0
     study_digest: Digest | UnsetType = UNSET
 
-    def stamped(self, now: float) -> "GlobalModel":
+    def with_timestamp(self, now: float) -> "GlobalModel":
         """Return a copy with ``committed_at`` set to ``now``, clamped to the range that all nodes accept."""
-        return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), LATEST))
+        return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), MAX_WALL_TIME))
 
 
 class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
@@ -207,17 +207,17 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     why: Annotated[str, Meta(max_length=1000)] = ""
 
     @property
-    def answer(self) -> Metrics:
+    def effective_metrics(self) -> Metrics:
         """The metrics of the predictor that the site uses: the ensemble if there is one, else the global model."""
         return self.own or self.together
 
     @property
-    def pays(self) -> bool | None:
+    def is_beneficial(self) -> bool | None:
         """Whether federated training beats local-only training here; None if the difference is not significant.
 
         The threshold is three standard errors. With two, a quarter of the verdicts were wrong in our measurements.
         """
-        return None if abs(self.saved) <= _SURE * self.error or not self.error else self.saved > 0
+        return None if abs(self.saved) <= _SIGNIFICANCE_Z * self.error or not self.error else self.saved > 0
 
 
-_SURE = 3.0
+_SIGNIFICANCE_Z = 3.0

@@ -6,20 +6,20 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import DataName, Digest, NodeName
-from appliance.common.metrics import KNOWN, TOLD, Better, MetricSpec
-from appliance.common.model_metadata import MOST_SAMPLES, Encoding, MetricName
+from appliance.common.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
+from appliance.common.model_metadata import MAX_SAMPLES, Encoding, MetricName
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
-LARGEST = 1e9
+MAX_NUMBER = 1e9
 """The largest number that round messages can carry (about thirty years, in seconds). It excludes TOML's ``inf``."""
-Positive = Annotated[float, Meta(gt=0, le=LARGEST)]
-NonNegative = Annotated[float, Meta(ge=0, le=LARGEST)]
+Positive = Annotated[float, Meta(gt=0, le=MAX_NUMBER)]
+NonNegative = Annotated[float, Meta(ge=0, le=MAX_NUMBER)]
 AtLeastOne = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 """Bounded to TOML's 64-bit integers. Python's are unbounded, but can't be printed beyond 4,300 digits."""
 AtLeastZero = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:%-]{1,255}$")]
 """A host name or an IP address. An IPv6 address may include a zone."""
-_Place = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
+_HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]{1,255}):[0-9]{1,5}$")]
 """``host:port``, with an IPv6 address in brackets."""
 
 
@@ -35,7 +35,7 @@ class Member(Section, frozen=True):
     consensus_port: Port = 7001
 
     @property
-    def place(self) -> str:
+    def address(self) -> str:
         """The address in the format of the consensus log."""
         return f"{self.host} {self.mesh_port} {self.consensus_port}"
 
@@ -107,13 +107,13 @@ class Rounds(Section, frozen=True):
     deadline_s: Positive = 600.0
     interval_s: NonNegative = 60.0
     watch: MetricName = "accuracy"
-    better: Better | UnsetType = UNSET
+    better: MetricDirection | UnsetType = UNSET
 
     @property
-    def measure(self) -> MetricSpec:
+    def monitored_metric(self) -> MetricSpec:
         """The monitored metric with its direction."""
-        better = KNOWN.get(self.watch) or self.better or TOLD.get(self.watch, "higher")
-        return MetricSpec(self.watch, better)
+        direction = BUILTIN_METRICS.get(self.watch) or self.better or REGRESSION_METRICS.get(self.watch, "higher")
+        return MetricSpec(self.watch, direction)
 
 
 StrategyName = Literal["mean", "median", "trimmed-mean", "krum", "norm-clipping", "fedavgm", "fedadam", "fedyogi"]
@@ -138,7 +138,7 @@ class Aggregation(Section, frozen=True):
 
     strategy: StrategyName = "mean"
     attackers: AtLeastOne = 1
-    most_samples: Annotated[int, Meta(ge=1, le=MOST_SAMPLES)] = MOST_SAMPLES
+    most_samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)] = MAX_SAMPLES
     server_learning_rate: Positive | None = None
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
     second_momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.99
@@ -146,25 +146,25 @@ class Aggregation(Section, frozen=True):
     most_drop: Annotated[float, Meta(ge=0, le=1)] = 0.1
 
     @property
-    def bears(self) -> int:
+    def tolerated_attackers(self) -> int:
         """The number of poisoned updates per round that the strategy tolerates."""
         return 0 if self.strategy in ("mean", *SERVER_OPTIMIZERS) else self.attackers
 
     @property
-    def least_updates(self) -> int:
+    def min_updates(self) -> int:
         """The minimum number of updates that the strategy needs to tolerate its attackers. No round closes with fewer.
 
         A majority must be honest; Krum requires n >= 2f + 3 (Blanchard et al. 2017).
         """
-        return 2 * self.bears + (3 if self.strategy == "krum" else 1)
+        return 2 * self.tolerated_attackers + (3 if self.strategy == "krum" else 1)
 
     @property
-    def server_step(self) -> float:
+    def effective_server_learning_rate(self) -> float:
         """The server learning rate. Defaults to 1 for FedAvgM (its paper has none), and to 0.01 otherwise."""
         return self.server_learning_rate or (1.0 if self.strategy == "fedavgm" else 0.01)
 
     @property
-    def unused(self) -> tuple[str, ...]:
+    def unused_keys(self) -> tuple[str, ...]:
         """The server optimizer keys that differ from their defaults, but that the strategy ignores."""
         keys = ("server_learning_rate", "momentum", "second_momentum", "tau")
         used = {"fedavgm": keys[:2], "fedadam": keys, "fedyogi": keys}.get(self.strategy, ())
@@ -307,7 +307,7 @@ class Delivery(Section, frozen=True):
 
 
 ExchangeName = Literal["sealed", "sum"]
-LEAST_UPDATES = 3
+MIN_UPDATES = 3
 """If a model aggregates only two updates, each of the two sites can derive the other's."""
 
 
@@ -333,11 +333,11 @@ class Privacy(Section, frozen=True):
     delta: Annotated[float, Meta(gt=0, lt=1)] = 1e-5
 
     @property
-    def least_updates(self) -> int:
+    def min_updates(self) -> int:
         """The minimum number of updates that privacy requires. No round closes with fewer."""
-        return 1 if self.trusted_sites else max(LEAST_UPDATES, self.colluding + 2)
+        return 1 if self.trusted_sites else max(MIN_UPDATES, self.colluding + 2)
 
-    def threshold(self, members: int, liars: int = 0) -> int:
+    def threshold(self, members: int, byzantine: int = 0) -> int:
         """Return the Shamir threshold: the number of members needed to unmask a sum. Fewer learn nothing.
 
         Only one sum per round may be unmasked, because the difference of two sums over different cohorts reveals a
@@ -346,10 +346,10 @@ class Privacy(Section, frozen=True):
         and the colluders help to unmask all of them. The threshold then counts the colluders plus a majority of the
         other members, unless every sum includes all updates.
         """
-        if self.colluding <= liars:
+        if self.colluding <= byzantine:
             return self.colluding + 1
-        has_all = self.trusted_sites or self.least_updates >= members
-        return max(self.colluding + 1, (members + (0 if has_all else self.colluding)) // 2 + 1)
+        includes_all_updates = self.trusted_sites or self.min_updates >= members
+        return max(self.colluding + 1, (members + (0 if includes_all_updates else self.colluding)) // 2 + 1)
 
 
 class StudiesSettings(Section, frozen=True):
@@ -375,7 +375,7 @@ class Operator(Section, frozen=True):
     """
 
     port: Port = 7002
-    metrics: _Place | None = None
+    metrics: _HostPort | None = None
 
 
 class Logging(Section, frozen=True):

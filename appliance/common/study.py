@@ -9,10 +9,10 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.ids import Digest, StudyName
-from appliance.common.metrics import KNOWN, TOLD, told
-from appliance.common.model_metadata import Classes, MetricNames
+from appliance.common.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
+from appliance.common.model_metadata import ClassCount, MetricNames
 from appliance.common.settings import (
-    LEAST_UPDATES,
+    MIN_UPDATES,
     SERVER_OPTIMIZERS,
     Aggregation,
     Delivery,
@@ -23,13 +23,13 @@ from appliance.common.settings import (
     Training,
 )
 
-LONGEST_BYTES = 16 * 1024
+MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
-_TRUST = (
+_TRUSTED_SITES_HINT = (
     ": with fewer, one site could derive another's update. If the sites trust each other, set "
     "privacy.trusted_sites = true"
 )
-MOST_LEVELS = 8
+MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
 
 
@@ -57,7 +57,7 @@ class Study(Section, frozen=True):
         return "sha256:" + hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()
 
     @property
-    def only_judges(self) -> bool:
+    def is_evaluation_only(self) -> bool:
         """Whether the sites only evaluate an existing model, without training."""
         return self.rounds.last == 0
 
@@ -66,10 +66,10 @@ class Study(Section, frozen=True):
 
         It is never below the minimum for the strategy and for privacy, even after members are removed.
         """
-        return max(self.rounds.quorum or members // 2 + 1, self.aggregation.least_updates, self.privacy.least_updates)
+        return max(self.rounds.quorum or members // 2 + 1, self.aggregation.min_updates, self.privacy.min_updates)
 
 
-class FirstModel(Struct, frozen=True, forbid_unknown_fields=True):
+class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     """Metadata of a study's initial model, which the site that starts the study creates.
 
     Attributes:
@@ -82,63 +82,63 @@ class FirstModel(Struct, frozen=True, forbid_unknown_fields=True):
 
     digest: Digest
     task: Annotated[str, Meta(max_length=300)] = ""
-    classes: Classes = 0
+    classes: ClassCount = 0
     columns: Annotated[int, Meta(ge=0, le=100_000)] = 0
     model_bytes: Annotated[int, Meta(ge=0, lt=2**50)] = 0
     metrics: MetricNames = ()
 
 
-def can_sum(study: Study, members: int) -> bool:
+def supports_secure_aggregation(study: Study, members: int) -> bool:
     """Return whether the study could use secure aggregation in a cluster of this size."""
     privacy = msgspec.structs.replace(study.privacy, exchange="sum")
-    summed = msgspec.structs.replace(study, privacy=privacy, delivery=Delivery())
-    return members >= LEAST_UPDATES and not problem_of(summed, members)
+    secagg_study = msgspec.structs.replace(study, privacy=privacy, delivery=Delivery())
+    return members >= MIN_UPDATES and not find_study_error(secagg_study, members)
 
 
-def problem_of(study: Study, members: int | None = None) -> str:
+def find_study_error(study: Study, members: int | None = None) -> str:
     """Return the first semantic error of a well-typed study in a cluster of ``members``; empty if it is valid."""
-    return next(_problems(study, members), "")
+    return next(_study_errors(study, members), "")
 
 
-def _problems(study: Study, members: int | None) -> Iterator[str]:
+def _study_errors(study: Study, members: int | None) -> Iterator[str]:
     # The messages that do not depend on ``members``, here and in the helpers below, must stay byte for byte. If an
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
-    least = aggregation.least_updates
+    min_updates = aggregation.min_updates
     if members is not None and (needed := study.updates_needed(members)) > members:
-        key, why = "rounds.quorum", ""
-        if least > members:
+        key, hint = "rounds.quorum", ""
+        if min_updates > members:
             key = "aggregation.strategy"
-        elif privacy.least_updates > members:
-            key, why = "privacy", _TRUST
-        yield f"{key}: a round needs {needed} updates, and the cluster has only {members} members{why}"
-    if study.only_judges and study.initial is None:
+        elif privacy.min_updates > members:
+            key, hint = "privacy", _TRUSTED_SITES_HINT
+        yield f"{key}: a round needs {needed} updates, and the cluster has only {members} members{hint}"
+    if study.is_evaluation_only and study.initial is None:
         yield (
             "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors "
             'file, or another study, such as "study:NAME"'
         )
     if privacy.exchange == "sum":
-        yield from _problems_of_sums(study, members)
+        yield from _secagg_errors(study, members)
     if privacy.epsilon is not None:
-        yield from _problems_of_budgets(rounds)
-    yield from _problems_of_measures(rounds)
-    for key in aggregation.unused:
+        yield from _privacy_budget_errors(rounds)
+    yield from _metric_errors(rounds)
+    for key in aggregation.unused_keys:
         yield f"aggregation.{key}: has no effect on {aggregation.strategy}: remove it, or change the strategy"
-    if rounds.quorum is not None and rounds.quorum < least:
+    if rounds.quorum is not None and rounds.quorum < min_updates:
         yield (
-            f"rounds.quorum: is {rounds.quorum}, and {aggregation.strategy} needs {least} updates to bear "
+            f"rounds.quorum: is {rounds.quorum}, and {aggregation.strategy} needs {min_updates} updates to bear "
             f"aggregation.attackers ({aggregation.attackers})"
         )
-    if not _is_plain(study.task.options, MOST_LEVELS):
+    if not _is_portable(study.task.options, MAX_OPTIONS_DEPTH):
         yield (
-            f"task.options: must hold texts, numbers, true, false, and lists and tables of them, {MOST_LEVELS} in one "
+            f"task.options: must hold texts, numbers, true, false, and lists and tables of them, {MAX_OPTIONS_DEPTH} in one "
             "another at most; a date is a text in quotes"
         )
-    elif len(msgspec.msgpack.encode(study)) > LONGEST_BYTES:
-        yield f"is longer than {LONGEST_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
+    elif len(msgspec.msgpack.encode(study)) > MAX_STUDY_BYTES:
+        yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
 
 
-def _problems_of_sums(study: Study, members: int | None) -> Iterator[str]:
+def _secagg_errors(study: Study, members: int | None) -> Iterator[str]:
     strategy, privacy = study.aggregation.strategy, study.privacy
     if strategy not in ("mean", *SERVER_OPTIMIZERS):
         yield (
@@ -154,40 +154,44 @@ def _problems_of_sums(study: Study, members: int | None) -> Iterator[str]:
         )
 
 
-def _problems_of_measures(rounds: Rounds) -> Iterator[str]:
-    if rounds.watch in KNOWN and rounds.better:
+def _metric_errors(rounds: Rounds) -> Iterator[str]:
+    if rounds.watch in BUILTIN_METRICS and rounds.better:
         yield f"rounds.better: has no effect on {rounds.watch}; remove this key"
-    known = {**KNOWN, **TOLD}
-    if rounds.watch not in known and not rounds.better:
+    known_metrics = {**BUILTIN_METRICS, **REGRESSION_METRICS}
+    if rounds.watch not in known_metrics and not rounds.better:
         yield (
-            f"rounds.watch: {rounds.watch} is not one of {', '.join(known)}; if it is the task's own metric, say which "
+            f"rounds.watch: {rounds.watch} is not one of {', '.join(known_metrics)}; if it is the task's own metric, say which "
             'way is better: rounds.better = "higher" or "lower"'
         )
 
 
-def problem_with_first(study: Study, first: FirstModel) -> str:
+def find_initial_model_error(study: Study, initial: InitialModel) -> str:
     """Return the error if the initial model does not suit the study or ``rounds.watch``; otherwise an empty string."""
-    if study.only_judges and first.columns:
+    if study.is_evaluation_only and initial.columns:
         return "initial: this model is untrained, so it can't be evaluated"
     watch = study.rounds.watch
-    has = ["loss", *(KNOWN if first.classes else ("accuracy",)), *told(first.metrics)]
-    if watch in has:
+    available = [
+        "loss",
+        *(BUILTIN_METRICS if initial.classes else ("accuracy",)),
+        *display_metric_names(initial.metrics),
+    ]
+    if watch in available:
         return ""
-    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(has))}"
+    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(available))}"
 
 
-def _problems_of_budgets(rounds: Rounds) -> Iterator[str]:
+def _privacy_budget_errors(rounds: Rounds) -> Iterator[str]:
     if rounds.last is None:
         yield "rounds.last: is missing; with privacy.epsilon the noise follows from the number of rounds"
     if rounds.watch not in ("accuracy", "loss"):
         yield "rounds.watch: with privacy.epsilon the sites tell only accuracy and loss; choose one of them"
 
 
-def _is_plain(value: object, levels: int) -> bool:
+def _is_portable(value: object, depth: int) -> bool:
     """Return whether a value survives every encoding used between the sites unchanged, and is not nested too deeply."""
     if isinstance(value, dict | list):
-        inner = [*value, *value.values()] if isinstance(value, dict) else value
-        return levels > 0 and all(_is_plain(each, levels - 1) for each in inner)
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        return depth > 0 and all(_is_portable(item, depth - 1) for item in items)
     if isinstance(value, float):
         return math.isfinite(value)
     return isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**63)

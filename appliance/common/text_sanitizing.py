@@ -1,7 +1,7 @@
 """Sanitizes untrusted text for terminals and logs."""
 
 
-def shown(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Return the text as one line, with non-printable characters escaped: ESC becomes ``\\x1b``.
 
     This covers control codes, bidirectional overrides and unusual whitespace.

@@ -21,7 +21,7 @@ from msgspec import Struct
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import (
-    LEAST_UPDATES,
+    MIN_UPDATES,
     Aggregation,
     Cluster,
     Consensus,
@@ -38,29 +38,29 @@ from appliance.common.settings import (
     TaskSettings,
     Training,
 )
-from appliance.common.study import Study, problem_of
+from appliance.common.study import Study, find_study_error
 from appliance.config import config, template
 from appliance.config.config import Config
 from appliance.config.study_file import parse_study, render_study
-from appliance.pki.authority import Authority, certificate_pem, key_pem, new_key
+from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
 from appliance.pki.trust_store import TrustStore
-from appliance.storage.files import fsync_folder, write_atomically
+from appliance.storage.files import fsync_directory, write_atomically
 
 _PORTS_PER_NODE = 10
-_OPERATOR = 2  # offset from a node's first port
-_LAST_PORT = 65535
-STUDY = "study.toml"
-_PUBLIC, _PRIVATE = 0o644, 0o600
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_OPERATOR_PORT_OFFSET = 2  # offset from a node's first port
+_MAX_PORT = 65535
+STUDY_FILE = "study.toml"
+_PUBLIC_MODE, _PRIVATE_MODE = 0o644, 0o600
+_CLUSTER_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
-def privacy_for(nodes: int) -> Privacy:
+def default_privacy(nodes: int) -> Privacy:
     """Return the privacy settings for a new cluster's first study: secure aggregation if there are enough nodes.
 
     The sites are marked as trusted, because one person creates this cluster and holds the keys of all nodes.
     """
-    return Privacy("sum" if nodes >= LEAST_UPDATES else "sealed", trusted_sites=True)
+    return Privacy("sum" if nodes >= MIN_UPDATES else "sealed", trusted_sites=True)
 
 
 class ClusterPlan(Struct, frozen=True, kw_only=True):
@@ -121,29 +121,29 @@ def create_cluster(folder: Path, plan: ClusterPlan) -> list[Path]:
     Raises:
         OperatorError: the plan is invalid, or the directory is not empty. Nothing is written in that case.
     """
-    _check(plan)
+    _validate_plan(plan)
     folder = folder.absolute()
     if folder.is_symlink() or (folder.exists() and not (folder.is_dir() and not any(folder.iterdir()))):
-        what = "already contains a cluster" if (folder / "ca").exists() else "exists and is not an empty directory"
-        raise OperatorError(f"{folder}: {what}; nothing was changed, choose another directory")
+        problem = "already contains a cluster" if (folder / "ca").exists() else "exists and is not an empty directory"
+        raise OperatorError(f"{folder}: {problem}; nothing was changed, choose another directory")
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        draft = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
+        staging_dir = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
     except OSError as error:
         raise OperatorError(f"{folder.parent}: can't be written ({error.strerror}); choose another directory") from None
     try:
-        _build(draft, plan)
+        _write_cluster(staging_dir, plan)
         # rename() only replaces an empty directory, so concurrent commands can't mix their files.
-        os.rename(draft, folder)
-        fsync_folder(folder.parent)
+        os.rename(staging_dir, folder)
+        fsync_directory(folder.parent)
     except OSError as error:
         raise OperatorError(f"{folder}: can't be created ({error.strerror or error}); no files were left") from None
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
-    return [folder / node / "node.toml" for node in _members(plan)]
+        shutil.rmtree(staging_dir, ignore_errors=True)
+    return [folder / node / "node.toml" for node in _assign_addresses(plan)]
 
 
-def _check(plan: ClusterPlan) -> None:
+def _validate_plan(plan: ClusterPlan) -> None:
     if plan.nodes < 1:
         raise OperatorError("a cluster needs at least one node")
     if len(plan.hosts) not in {1, plan.nodes}:
@@ -151,71 +151,75 @@ def _check(plan: ClusterPlan) -> None:
     for host in plan.hosts:
         if not host or host.split() != [host] or host in {"0.0.0.0", "::"}:  # noqa: S104 - rejected, not bound
             raise OperatorError(f"the host {host!r} must be an address or hostname that the other nodes can reach")
-    last = max(member.mesh_port for member in _members(plan).values()) + _OPERATOR
-    if plan.base_port < 1 or last > _LAST_PORT:
-        raise OperatorError(f"base port {plan.base_port} would need ports up to {last}; they must be 1 to {_LAST_PORT}")
-    if problem := problem_of(plan.study, plan.nodes):
+    highest_port = max(member.mesh_port for member in _assign_addresses(plan).values()) + _OPERATOR_PORT_OFFSET
+    if plan.base_port < 1 or highest_port > _MAX_PORT:
+        raise OperatorError(
+            f"base port {plan.base_port} would need ports up to {highest_port}; they must be 1 to {_MAX_PORT}"
+        )
+    if problem := find_study_error(plan.study, plan.nodes):
         raise OperatorError(problem)
-    if not _NAME.fullmatch(plan.name):
+    if not _CLUSTER_NAME.fullmatch(plan.name):
         raise OperatorError(
             f"the cluster name {plan.name!r} must be 1 to 64 letters, digits, dots, hyphens or underscores"
         )
 
 
-def _members(plan: ClusterPlan) -> dict[NodeName, Member]:
-    members, taken = {}, Counter[str]()
-    for number in range(plan.nodes):
-        host = plan.hosts[number % len(plan.hosts)]
-        port = plan.base_port + _PORTS_PER_NODE * taken[_machine(host)]
-        taken[_machine(host)] += 1
+def _assign_addresses(plan: ClusterPlan) -> dict[NodeName, Member]:
+    members, nodes_per_host = {}, Counter[str]()
+    for index in range(plan.nodes):
+        host = plan.hosts[index % len(plan.hosts)]
+        port = plan.base_port + _PORTS_PER_NODE * nodes_per_host[_normalize_host(host)]
+        nodes_per_host[_normalize_host(host)] += 1
         # Only raftos uses a separate consensus port.
-        own = {"consensus_port": port + 1} if plan.consensus.engine == "raftos" else {}
-        members[f"node{number}"] = Member(host, port, **own)
+        extra_ports = {"consensus_port": port + 1} if plan.consensus.engine == "raftos" else {}
+        members[f"node{index}"] = Member(host, port, **extra_ports)
     return members
 
 
-def _machine(host: str) -> str:
+def _normalize_host(host: str) -> str:
     """Normalize a host name, mapping every loopback address to "localhost". Does not query DNS."""
     try:
-        is_here = ipaddress.ip_address(host).is_loopback
+        is_loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
-        is_here = host.lower() == "localhost"
-    return "localhost" if is_here else host.lower()
+        is_loopback = host.lower() == "localhost"
+    return "localhost" if is_loopback else host.lower()
 
 
-def _build(draft: Path, plan: ClusterPlan) -> None:
+def _write_cluster(staging_dir: Path, plan: ClusterPlan) -> None:
     authority = Authority.create(plan.name)
-    ca = TrustStore.of(authority).pem
-    home = _folder(draft / "ca")
-    write_atomically(home / "ca.key", key_pem(authority.key), _PRIVATE)
-    write_atomically(home / "ca.pem", ca, _PUBLIC)
-    registry = CaStore(home, authority)
-    members = _members(plan)
-    for number, (node, member) in enumerate(members.items()):
-        home = _folder(draft / node)
-        _folder(home / "state")
-        tls = _folder(home / "tls")
-        key = new_key()
-        write_atomically(tls / "ca.pem", ca, _PUBLIC)
-        write_atomically(tls / "node.key", key_pem(key), _PRIVATE)
+    ca = TrustStore.from_authority(authority).pem
+    directory = _make_private_dir(staging_dir / "ca")
+    write_atomically(directory / "ca.key", key_pem(authority.key), _PRIVATE_MODE)
+    write_atomically(directory / "ca.pem", ca, _PUBLIC_MODE)
+    ca_store = CaStore(directory, authority)
+    members = _assign_addresses(plan)
+    for index, (node, member) in enumerate(members.items()):
+        directory = _make_private_dir(staging_dir / node)
+        _make_private_dir(directory / "state")
+        tls = _make_private_dir(directory / "tls")
+        key = generate_key()
+        write_atomically(tls / "ca.pem", ca, _PUBLIC_MODE)
+        write_atomically(tls / "node.key", key_pem(key), _PRIVATE_MODE)
         certificate = authority.issue(node, key.public_key(), host=member.host)
-        registry.record(certificate)
-        write_atomically(tls / "node.pem", certificate_pem(certificate), _PUBLIC)
-        file = home / "node.toml"
-        write_atomically(file, template.render(_config(plan, members, node, number)).encode(), _PUBLIC)
-        write_atomically(home / STUDY, render_study(plan.study).encode(), _PUBLIC)
+        ca_store.record(certificate)
+        write_atomically(tls / "node.pem", certificate_pem(certificate), _PUBLIC_MODE)
+        file = directory / "node.toml"
+        write_atomically(file, template.render(_node_config(plan, members, node, index)).encode(), _PUBLIC_MODE)
+        write_atomically(directory / STUDY_FILE, render_study(plan.study).encode(), _PUBLIC_MODE)
         config.load(file)
-        parse_study((home / STUDY).read_text(encoding="utf-8"), home / STUDY)  # tabular options are added later
-        fsync_folder(home)
-    fsync_folder(draft)
+        parse_study(
+            (directory / STUDY_FILE).read_text(encoding="utf-8"), directory / STUDY_FILE
+        )  # tabular options are added later
+        fsync_directory(directory)
+    fsync_directory(staging_dir)
 
 
-def _folder(path: Path) -> Path:
+def _make_private_dir(path: Path) -> Path:
     path.mkdir(mode=0o700)
     return path
 
 
-def _config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeName, number: int) -> Config:
+def _node_config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeName, index: int) -> Config:
     return Config(
         node=node,
         cluster=Cluster(name=plan.name, members=members, protocol=plan.protocol),
@@ -226,17 +230,17 @@ def _config(plan: ClusterPlan, members: dict[NodeName, Member], node: NodeName, 
         ),
         state=Path("state"),
         consensus=plan.consensus,
-        studies=StudiesSettings(accept="all", code=plan.code, first=Path(STUDY)),
-        data={plan.data.source: _data_of(plan, number)},
+        studies=StudiesSettings(accept="all", code=plan.code, first=Path(STUDY_FILE)),
+        data={plan.data.source: _node_data(plan, index)},
         trainer=plan.machine,
         envelopes=plan.envelopes,
-        operator=Operator(port=members[node].mesh_port + _OPERATOR),
+        operator=Operator(port=members[node].mesh_port + _OPERATOR_PORT_OFFSET),
     )
 
 
-def _data_of(plan: ClusterPlan, number: int) -> Data:
+def _node_data(plan: ClusterPlan, index: int) -> Data:
     if plan.each:
-        return plan.each[number]
+        return plan.each[index]
     path = None if plan.data.path is None else plan.data.path.absolute()
-    shard, shards = plan.data.shard + number, max(plan.data.shards, plan.nodes)
+    shard, shards = plan.data.shard + index, max(plan.data.shards, plan.nodes)
     return msgspec.structs.replace(plan.data, path=path, shard=shard, shards=shards)

@@ -23,13 +23,13 @@ from appliance.common.settings import (
     StudiesSettings,
 )
 from appliance.common.training_hours import Hours
-from appliance.config.toml import read, typed
-from appliance.consensus.addresses import membership_of
+from appliance.config.toml import parse_typed, read_config_text
+from appliance.consensus.addresses import initial_membership
 from appliance.raft.membership import check_size
 
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
 
-LAST_PORT = 65535
+MAX_PORT = 65535
 
 
 class Config(Section, frozen=True):
@@ -70,93 +70,93 @@ def load(path: Path) -> Config:
     Raises:
         ConfigurationError: the message names the file, the key and the allowed values.
     """
-    text = read(path, "; specify the file with --config or P2PFL_CONFIG")
-    config: Config = _resolved(typed(text, Config, path), path.parent.resolve())
-    _check(config, path)
+    text = read_config_text(path, "; specify the file with --config or P2PFL_CONFIG")
+    config: Config = _resolve_paths(parse_typed(text, Config, path), path.parent.resolve())
+    _validate(config, path)
     return config
 
 
-def _resolved(value: Any, folder: Path) -> Any:
+def _resolve_paths(value: Any, base_dir: Path) -> Any:
     """Return a copy of ``value`` with every path made absolute, recursively."""
     if isinstance(value, Path):
-        return folder / value
+        return base_dir / value
     if isinstance(value, dict):
-        return {key: _resolved(inner, folder) for key, inner in value.items()}
+        return {key: _resolve_paths(item, base_dir) for key, item in value.items()}
     if isinstance(value, Section):
-        fields = {name: _resolved(getattr(value, name), folder) for name in value.__struct_fields__}
+        fields = {name: _resolve_paths(getattr(value, name), base_dir) for name in value.__struct_fields__}
         return msgspec.structs.replace(value, **fields)
     return value
 
 
-def _check(config: Config, path: Path) -> None:
+def _validate(config: Config, path: Path) -> None:
     """Reject a configuration that has valid types but is inconsistent."""
     members = config.cluster.members
 
-    def refuse(key: str, problem: str) -> None:
+    def reject(key: str, problem: str) -> None:
         raise ConfigurationError(f"{path}: {key}: {problem}")
 
     if config.node not in members:
-        refuse("node", f"{config.node} is not in cluster.members ({', '.join(sorted(members))})")
+        reject("node", f"{config.node} is not in cluster.members ({', '.join(sorted(members))})")
     if config.cluster.join and len(members) == 1:
-        refuse("cluster.join", "is true, but cluster.members has no other node: list the running cluster's members")
+        reject("cluster.join", "is true, but cluster.members has no other node: list the running cluster's members")
     if config.cluster.join and config.consensus.engine == "raftos":
-        refuse("cluster.join", "is true, but the raftos engine does not support adding nodes")
+        reject("cluster.join", "is true, but the raftos engine does not support adding nodes")
     if config.consensus.engine == "raftos" and config.consensus.raftos_secret is None:
-        refuse("consensus.raftos_secret", "is missing: raftos needs a file of 32 random bytes, the same on all nodes")
-    _check_addresses(config.cluster, config.consensus.engine, refuse)
+        reject("consensus.raftos_secret", "is missing: raftos needs a file of 32 random bytes, the same on all nodes")
+    _validate_addresses(config.cluster, config.consensus.engine, reject)
     timing = config.consensus
     if timing.election_timeout_s < 3 * timing.heartbeat_interval_s:
-        refuse(
+        reject(
             "consensus.election_timeout_s",
             f"is {timing.election_timeout_s} s, but must be at least three heartbeats "
             f"({3 * timing.heartbeat_interval_s:g} s), so that one lost heartbeat does not trigger an election",
         )
     if timing.period_s < 10 * timing.election_timeout_s:
-        refuse("consensus.period_s", f"must be at least ten election timeouts ({10 * timing.election_timeout_s:g} s)")
+        reject("consensus.period_s", f"must be at least ten election timeouts ({10 * timing.election_timeout_s:g} s)")
     if config.studies.first is not None and config.studies.accept == "ask":
-        refuse("studies.first", 'needs studies.accept = "all"; or start it yourself: p2pfl-node study start FILE')
-    _check_data(config, refuse)
+        reject("studies.first", 'needs studies.accept = "all"; or start it yourself: p2pfl-node study start FILE')
+    _validate_data(config, reject)
     try:
         Hours(config.trainer.hours)
     except ValueError as error:
-        refuse("trainer.hours", str(error))
-    _check_ports(config, refuse)
+        reject("trainer.hours", str(error))
+    _validate_ports(config, reject)
 
 
-def _check_data(config: Config, refuse: Callable[[str, str], None]) -> None:
+def _validate_data(config: Config, reject: Callable[[str, str], None]) -> None:
     for name, data in config.data.items():
         if data.shard >= data.shards:
-            refuse(f"data.{name}.shard", f"is {data.shard}, but must be less than shards ({data.shards})")
+            reject(f"data.{name}.shard", f"is {data.shard}, but must be less than shards ({data.shards})")
         if data.source == "mnist" and data.path is None:
-            refuse(f"data.{name}.path", "is missing; source mnist needs the directory that contains MNIST/raw")
+            reject(f"data.{name}.path", "is missing; source mnist needs the directory that contains MNIST/raw")
         if data.source == "table" and data.path is None:
-            refuse(f"data.{name}.path", "is missing; source table needs the path of the file")
-        for column, own in () if data.columns is msgspec.UNSET else data.columns.items():
-            if own is True or own == "":
-                refuse(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
+            reject(f"data.{name}.path", "is missing; source table needs the path of the file")
+        for column, local_name in () if data.columns is msgspec.UNSET else data.columns.items():
+            if local_name is True or local_name == "":
+                reject(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
 
 
-def _check_ports(config: Config, refuse: Callable[[str, str], None]) -> None:
+def _validate_ports(config: Config, reject: Callable[[str, str], None]) -> None:
     if config.operator.port == config.me.mesh_port:
-        refuse("operator.port", f"is {config.operator.port}, the same as this node's mesh port")
+        reject("operator.port", f"is {config.operator.port}, the same as this node's mesh port")
     metrics = config.operator.metrics
-    if metrics is not None and not 1 <= int(metrics.rpartition(":")[2]) <= LAST_PORT:
-        refuse("operator.metrics", f"is {metrics}, but the port must be 1 to {LAST_PORT}")
+    if metrics is not None and not 1 <= int(metrics.rpartition(":")[2]) <= MAX_PORT:
+        reject("operator.metrics", f"is {metrics}, but the port must be 1 to {MAX_PORT}")
 
 
-def _check_addresses(cluster: Cluster, engine: str, refuse: Callable[[str, str], None]) -> None:
+def _validate_addresses(cluster: Cluster, engine: str, reject: Callable[[str, str], None]) -> None:
     """Reject duplicate member addresses (usually a copied table), and more members than consensus can store."""
     members = cluster.members
     try:
-        check_size(membership_of(cluster))
+        check_size(initial_membership(cluster))
     except OperatorError as error:
-        refuse("cluster.members", str(error))
+        reject("cluster.members", str(error))
     for port in ("mesh_port", "consensus_port") if engine == "raftos" else ("mesh_port",):
-        taken: dict[tuple[str, int], NodeName] = {}
+        owners: dict[tuple[str, int], NodeName] = {}
         for name, member in members.items():
-            other = taken.setdefault((member.host, getattr(member, port)), name)
+            other = owners.setdefault((member.host, getattr(member, port)), name)
             if other != name:
-                refuse(
+                reject(
                     f"cluster.members.{name}.{port}",
                     f"{member.host}:{getattr(member, port)} is already used by {other}",
                 )

@@ -6,7 +6,7 @@ import msgspec
 
 from appliance.config.config import Config
 
-LIVE: dict[str, frozenset[str]] = {
+RELOADABLE_KEYS: dict[str, frozenset[str]] = {
     "logging": frozenset({"level"}),
     "trainer": frozenset({"hours"}),
 }
@@ -14,7 +14,7 @@ LIVE: dict[str, frozenset[str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Reloaded:
+class ReloadResult:
     """Result of reloading the configuration file.
 
     Attributes:
@@ -25,28 +25,31 @@ class Reloaded:
 
     config: Config
     applied: list[str]
-    at_restart: list[str]
+    needs_restart: list[str]
 
 
-def reloaded(old: Config, new: Config) -> Reloaded:
+def merge_reloadable(old: Config, new: Config) -> ReloadResult:
     """Compare the running configuration with the new one, and apply the changes to reloadable keys."""
-    applied, at_restart, sections = [], [], {}
+    applied, needs_restart, sections = [], [], {}
     for name in old.__struct_fields__:
         before, after = getattr(old, name), getattr(new, name)
         if before == after:
             continue
         if not isinstance(before, msgspec.Struct):
-            at_restart.append(name)
+            needs_restart.append(name)
             continue
         changed = [key for key in before.__struct_fields__ if getattr(before, key) != getattr(after, key)]
-        live = [key for key in changed if key in LIVE.get(name, ())]
-        sections[name] = msgspec.structs.replace(before, **{key: getattr(after, key) for key in live})
-        applied += [f"{name}.{key}: {_text(getattr(before, key))} -> {_text(getattr(after, key))}" for key in live]
-        at_restart += [f"{name}.{key}" for key in changed if key not in live]
-    return Reloaded(msgspec.structs.replace(old, **sections), applied, at_restart)
+        reloadable = [key for key in changed if key in RELOADABLE_KEYS.get(name, ())]
+        sections[name] = msgspec.structs.replace(before, **{key: getattr(after, key) for key in reloadable})
+        applied += [
+            f"{name}.{key}: {_format_value(getattr(before, key))} -> {_format_value(getattr(after, key))}"
+            for key in reloadable
+        ]
+        needs_restart += [f"{name}.{key}" for key in changed if key not in reloadable]
+    return ReloadResult(msgspec.structs.replace(old, **sections), applied, needs_restart)
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, tuple):
         return ", ".join(map(str, value)) or "none"
     return "the default" if value is None else str(value)

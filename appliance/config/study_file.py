@@ -10,73 +10,75 @@ import numpy as np
 
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.settings import Delivery
-from appliance.common.study import Study, can_sum, problem_of
-from appliance.config.template import lines, section, tables
-from appliance.config.toml import converted, read, typed
+from appliance.common.study import Study, find_study_error, supports_secure_aggregation
+from appliance.config.template import render_nested_table, render_pairs, render_section
+from appliance.config.toml import convert_typed, parse_typed, read_config_text
 from appliance.trainer.tabular import options
 
-OTHER_STUDY = "study:"
+STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
-_IN_PROGRAM = "the study"
+_INLINE_SOURCE = "the study"
 """Replaces the file name in errors about a study that was given as a mapping."""
-_UNSAID = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
+_SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
 
 def load_study(path: Path) -> Study:
     """Read a study file. Raises ConfigurationError with the file, the key and the allowed values."""
-    return _with_options(parse_study(read(path), path), path)
+    return _validate_task_options(parse_study(read_config_text(path), path), path)
 
 
-def load_with_notice(path: Path, members: int) -> tuple[Study, str]:
+def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
     """Read a study file. Return the study, and a warning if it omits secure aggregation without saying so.
 
     The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
     this many members.
     """
-    text = read(path)  # read only once: it may be a pipe
-    study = _with_options(parse_study(text, path), path)
-    if "exchange" in tomllib.loads(text).get("privacy", {}) or not can_sum(study, members):
+    text = read_config_text(path)  # read only once: it may be a pipe
+    study = _validate_task_options(parse_study(text, path), path)
+    if "exchange" in tomllib.loads(text).get("privacy", {}) or not supports_secure_aggregation(study, member_count):
         return study, ""
-    without = "" if study.delivery == Delivery() else ", and remove the [delivery] section"
-    return study, f'{_UNSAID}For secure aggregation, set exchange = "sum"{without}.'
+    delivery_hint = "" if study.delivery == Delivery() else ", and remove the [delivery] section"
+    return study, f'{_SEALED_BY_DEFAULT}For secure aggregation, set exchange = "sum"{delivery_hint}.'
 
 
-def study_of(content: Mapping[str, object]) -> Study:
+def study_from_mapping(content: Mapping[str, object]) -> Study:
     """Build a study from a mapping with the structure of a study file. Raises ConfigurationError.
 
     NumPy scalars and arrays are accepted, because hyperparameter sweeps often produce them.
     """
     try:
-        plain = msgspec.json.decode(msgspec.json.encode(content, enc_hook=_plain), type=dict[str, object])
+        plain = msgspec.json.decode(msgspec.json.encode(content, enc_hook=_encode_numpy), type=dict[str, object])
     except (TypeError, msgspec.MsgspecError) as error:
         raise ConfigurationError(f"the study can't be represented as a study file: {error}") from None
-    return _with_options(_checked(converted(plain, Study, _IN_PROGRAM), _IN_PROGRAM), _IN_PROGRAM)
+    return _validate_task_options(
+        _validate_study(convert_typed(plain, Study, _INLINE_SOURCE), _INLINE_SOURCE), _INLINE_SOURCE
+    )
 
 
-def _plain(value: Any) -> object:
+def _encode_numpy(value: Any) -> object:
     if isinstance(value, np.generic | np.ndarray):
         return value.tolist()
     raise TypeError(f"{type(value).__name__} is not a string, number, boolean, list or table")
 
 
-def _with_options(study: Study, path: Path | str) -> Study:
+def _validate_task_options(study: Study, path: Path | str) -> Study:
     """Validate the task options as far as possible without the task's code, and return the study."""
     if study.task.name == "tabular":
         try:
-            options.parse(study.task.options)
+            options.parse_options(study.task.options)
         except OperatorError as error:
             raise ConfigurationError(f"{path}: {error}") from None
     return study
 
 
-def read_initial(study: Study, folder: Path) -> bytes | None:
+def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
     """Return the initial model file that ``study.initial`` names, or None if it names no file.
 
     A relative path is resolved against ``base_dir``, the study file's directory. Raises ConfigurationError.
     """
-    if study.initial is None or study.initial.startswith(OTHER_STUDY):
+    if study.initial is None or study.initial.startswith(STUDY_REF_PREFIX):
         return None
-    path = folder / study.initial
+    path = base_dir / study.initial
     try:
         return path.read_bytes()
     except OSError as error:
@@ -85,21 +87,21 @@ def read_initial(study: Study, folder: Path) -> bytes | None:
 
 def parse_study(text: str, path: Path | str) -> Study:
     """Parse the text of a study file. Raises ConfigurationError; ``path`` is only used in its message."""
-    return _checked(typed(text, Study, path), path)
+    return _validate_study(parse_typed(text, Study, path), path)
 
 
-def _checked(study: Study, path: Path | str) -> Study:
-    if problem := problem_of(study):
+def _validate_study(study: Study, path: Path | str) -> Study:
+    if problem := find_study_error(study):
         raise ConfigurationError(f"{path}: {problem}")
     return study
 
 
 def render_study(study: Study) -> str:
     """Render a study as TOML that parses to the same study. Most default values are omitted."""
-    told = {key: value for key in ("name", "description", "initial") if (value := getattr(study, key))}
-    task, more = msgspec.structs.replace(study.task, options={}), study.task.options
-    parts = [lines(told), section("task", task, shown=("name", "data"))]
-    parts += [tables("task.options", more)] if more else []
-    parts.append(section("rounds", study.rounds, shown=("interval_s", "deadline_s")))
-    parts += [section(name, getattr(study, name)) for name in ("training", "aggregation", "delivery", "privacy")]
+    top_level = {key: value for key in ("name", "description", "initial") if (value := getattr(study, key))}
+    task, task_options = msgspec.structs.replace(study.task, options={}), study.task.options
+    parts = [render_pairs(top_level), render_section("task", task, always_show=("name", "data"))]
+    parts += [render_nested_table("task.options", task_options)] if task_options else []
+    parts.append(render_section("rounds", study.rounds, always_show=("interval_s", "deadline_s")))
+    parts += [render_section(name, getattr(study, name)) for name in ("training", "aggregation", "delivery", "privacy")]
     return "".join(parts)

@@ -12,11 +12,11 @@ from appliance.config.config import Config
 
 Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
-_HEAD = """\
+_HEADER = """\
 # p2pfl-node configuration. Relative paths are relative to this file. Unknown keys are errors.
 # Validate it with: p2pfl-node check --config node.toml
 """
-_COMMENTS = {
+_SECTION_COMMENTS = {
     "cluster": "All cluster members, including this node. Must be the same on every node.",
     "identity": "The private key must be readable by its owner only (mode 0600).",
     "studies": "Studies that may use this site's data: only those that the operator approves (ask), or all.",
@@ -26,42 +26,50 @@ _COMMENTS = {
     "consensus": "A leader serves for period_s, then transfers leadership.",
     "operator": "The console and the read-only API, on this machine's loopback address.",
 }
-_DATA = "# A dataset: the name that studies use for it, and its location at this site.\n"
+_DATA_COMMENT = "# A dataset: the name that studies use for it, and its location at this site.\n"
 
 
 def render(config: Config) -> str:
     """Render a configuration as TOML that parses to the same configuration."""
     members = config.cluster.members
     parts = [
-        _HEAD,
-        lines({"node": config.node, "state": config.state}),
-        _table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
-        "".join(f"\n[cluster.members.{_key(name)}]\n{lines(_place(member))}" for name, member in members.items()),
-        _table("identity", _fields(config.identity)),
-        section("studies", config.studies, shown=("accept",)),
-        "".join(f"\n{_DATA}[data.{_key(name)}]\n{lines(_fields(data))}" for name, data in config.data.items()),
-        section("trainer", config.trainer),
-        section("models", config.models),
-        section("consensus", config.consensus, shown=("period_s",)),
-        section("envelopes", config.envelopes),
-        _table("operator", _fields(config.operator)),
-        section("logging", config.logging),
+        _HEADER,
+        render_pairs({"node": config.node, "state": config.state}),
+        _render_table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
+        "".join(
+            f"\n[cluster.members.{_format_key(name)}]\n{render_pairs(_member_fields(member))}"
+            for name, member in members.items()
+        ),
+        _render_table("identity", _fields(config.identity)),
+        render_section("studies", config.studies, always_show=("accept",)),
+        "".join(
+            f"\n{_DATA_COMMENT}[data.{_format_key(name)}]\n{render_pairs(_fields(data))}"
+            for name, data in config.data.items()
+        ),
+        render_section("trainer", config.trainer),
+        render_section("models", config.models),
+        render_section("consensus", config.consensus, always_show=("period_s",)),
+        render_section("envelopes", config.envelopes),
+        _render_table("operator", _fields(config.operator)),
+        render_section("logging", config.logging),
     ]
     return "".join(parts)
 
 
-def _place(member: Member) -> dict[str, Value]:
+def _member_fields(member: Member) -> dict[str, Value]:
     fields = _fields(member)
     if member.consensus_port == Member(member.host).consensus_port:
         del fields["consensus_port"]
     return fields
 
 
-def section(name: str, content: Struct, shown: tuple[str, ...] = ()) -> str:
+def render_section(name: str, content: Struct, always_show: tuple[str, ...] = ()) -> str:
     """Render a table with the non-default keys and those in ``always_show``. Return "" if there are none."""
     defaults = type(content)()
-    fields = {key: value for key, value in _fields(content).items() if key in shown or value != getattr(defaults, key)}
-    return _table(name, fields) if fields else ""
+    fields = {
+        key: value for key, value in _fields(content).items() if key in always_show or value != getattr(defaults, key)
+    }
+    return _render_table(name, fields) if fields else ""
 
 
 def _cluster_options(config: Config) -> "dict[str, Value]":
@@ -69,9 +77,9 @@ def _cluster_options(config: Config) -> "dict[str, Value]":
     return options if config.cluster.protocol == 1 else {**options, "protocol": config.cluster.protocol}
 
 
-def _table(name: str, fields: Mapping[str, Value]) -> str:
-    comment = f"# {_COMMENTS[name]}\n" if name in _COMMENTS else ""
-    return f"\n{comment}[{name}]\n{lines(fields)}"
+def _render_table(name: str, fields: Mapping[str, Value]) -> str:
+    comment = f"# {_SECTION_COMMENTS[name]}\n" if name in _SECTION_COMMENTS else ""
+    return f"\n{comment}[{name}]\n{render_pairs(fields)}"
 
 
 def _fields(section: Struct) -> dict[str, Value]:
@@ -80,35 +88,37 @@ def _fields(section: Struct) -> dict[str, Value]:
     return {key: value for key, value in values.items() if value is not None and value is not UNSET}
 
 
-def lines(fields: Mapping[str, Value]) -> str:
+def render_pairs(fields: Mapping[str, Value]) -> str:
     """Render ``key = value`` lines."""
-    return "".join(f"{_key(key)} = {_value(value)}\n" for key, value in fields.items())
+    return "".join(f"{_format_key(key)} = {_format_value(value)}\n" for key, value in fields.items())
 
 
-def tables(place: str, content: Mapping[str, Any]) -> str:
+def render_nested_table(header: str, content: Mapping[str, Any]) -> str:
     """Render a nested table. Subtables that contain tables get their own header, to keep lines short."""
-    inner = {
+    subtables = {
         key: value
         for key, value in content.items()
-        if isinstance(value, dict) and any(isinstance(each, dict) for each in value.values())
+        if isinstance(value, dict) and any(isinstance(item, dict) for item in value.values())
     }
-    rest = {key: value for key, value in content.items() if key not in inner}
-    return f"\n[{place}]\n{lines(rest)}" + "".join(tables(f"{place}.{_key(key)}", inner[key]) for key in inner)
+    inline = {key: value for key, value in content.items() if key not in subtables}
+    return f"\n[{header}]\n{render_pairs(inline)}" + "".join(
+        render_nested_table(f"{header}.{_format_key(key)}", subtables[key]) for key in subtables
+    )
 
 
-def _key(name: str) -> str:
+def _format_key(name: str) -> str:
     """Quote a key unless it is a valid bare key. An unquoted dot, for example, would denote a subtable."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _value(name)
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _format_value(name)
 
 
-def _value(value: Value) -> str:
+def _format_value(value: Value) -> str:
     if isinstance(value, str | Path):
         escaped = "".join(
             char if char.isprintable() and char not in '"\\' else f"\\U{ord(char):08x}" for char in str(value)
         )
         return f'"{escaped}"'
     if isinstance(value, tuple | list):
-        return f"[{', '.join(map(_value, value))}]"
+        return f"[{', '.join(map(_format_value, value))}]"
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{_key(key)} = {_value(inner)}' for key, inner in value.items())}}}"
+        return f"{{{', '.join(f'{_format_key(key)} = {_format_value(item)}' for key, item in value.items())}}}"
     return str(value).lower() if isinstance(value, bool) else repr(value)

@@ -7,14 +7,14 @@ from typing import TypeVar
 import msgspec
 
 from appliance.common.errors import ConfigurationError
-from appliance.common.text_sanitizing import shown
-from appliance.common.validation_errors import describe
-from appliance.operator.auth import advice
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.validation_errors import format_validation_error
+from appliance.operator.auth import permission_hint
 
 T = TypeVar("T")
 
 
-def read(path: Path, hint: str = "") -> str:
+def read_config_text(path: Path, hint: str = "") -> str:
     """Return a file's text without any byte order mark. Raises ConfigurationError.
 
     ``hint`` is appended to the message if the file is missing.
@@ -22,31 +22,33 @@ def read(path: Path, hint: str = "") -> str:
     try:
         return path.read_text(encoding="utf-8-sig")
     except PermissionError:
-        raise ConfigurationError(f"{path}: permission denied: {advice(path.parent)}") from None
+        raise ConfigurationError(f"{path}: permission denied: {permission_hint(path.parent)}") from None
     except OSError as error:
         raise ConfigurationError(f"{path}: can't be read ({error.strerror}){hint}") from None
     except UnicodeDecodeError:
         raise ConfigurationError(f"{path}: is not UTF-8 text") from None
 
 
-def typed(text: str, kind: type[T], path: Path | str) -> T:
+def parse_typed(text: str, target_type: type[T], path: Path | str) -> T:
     """Parse TOML text into a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
-    return converted(_parsed(text, path), kind, path)
+    return convert_typed(_parse_toml(text, path), target_type, path)
 
 
-def converted(content: dict[str, object], kind: type[T], path: Path | str) -> T:
+def convert_typed(content: dict[str, object], target_type: type[T], path: Path | str) -> T:
     """Convert parsed TOML to a typed value. Raises ConfigurationError; ``path`` is only used in its message."""
     try:
-        return msgspec.convert(content, kind, dec_hook=_decode_path)
+        return msgspec.convert(content, target_type, dec_hook=_decode_path)
     except msgspec.ValidationError as error:
-        raise ConfigurationError(f"{path}: {describe(error, content, kind, _decode_path)}") from None
+        raise ConfigurationError(
+            f"{path}: {format_validation_error(error, content, target_type, _decode_path)}"
+        ) from None
 
 
-def _parsed(text: str, path: Path | str) -> dict[str, object]:
+def _parse_toml(text: str, path: Path | str) -> dict[str, object]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(f"{path}: is not valid TOML: {shown(str(error))}") from None
+        raise ConfigurationError(f"{path}: is not valid TOML: {escape_unprintable(str(error))}") from None
     except RecursionError:
         raise ConfigurationError(f"{path}: is not valid TOML: arrays or tables are nested too deeply") from None
     except ValueError:
@@ -54,9 +56,9 @@ def _parsed(text: str, path: Path | str) -> dict[str, object]:
         raise ConfigurationError(f"{path}: is not valid TOML: a number has too many digits") from None
 
 
-def _decode_path(kind: type, value: object) -> object:
-    if kind is Path and isinstance(value, str) and value:
+def _decode_path(target_type: type, value: object) -> object:
+    if target_type is Path and isinstance(value, str) and value:
         return Path(value)
     # Don't print tables and arrays: with dotted keys, their depth is limited only by the file's length.
-    got = "`object`" if isinstance(value, dict) else "`array`" if isinstance(value, list) else repr(value)
-    raise ValueError(f"Expected a path, got {got}")
+    actual = "`object`" if isinstance(value, dict) else "`array`" if isinstance(value, list) else repr(value)
+    raise ValueError(f"Expected a path, got {actual}")

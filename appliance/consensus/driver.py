@@ -16,13 +16,13 @@ from appliance.common.errors import ApplianceError, OperatorError, RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Cluster, Consensus, Member
-from appliance.consensus.addresses import check_places, members_of, membership_of
-from appliance.consensus.interfaces import Signatures, StateMachine, Transport
+from appliance.consensus.addresses import check_addresses, initial_membership, resolve_members
+from appliance.consensus.interfaces import Signer, StateMachine, Transport
 from appliance.consensus.peers import Liveness, PeerAddresses
-from appliance.consensus.status import ConsensusStatus, LogFaultMonitor, status_of
+from appliance.consensus.status import ConsensusStatus, LogFaultMonitor, build_status
 from appliance.raft.core import Raft
-from appliance.raft.membership import alternatives
-from appliance.raft.membership import membership_of as membership_of_entry
+from appliance.raft.membership import bootstrap_alternatives
+from appliance.raft.membership import decode_membership as membership_of_entry
 from appliance.raft.messages import Entry, Index, RaftMessage, check_proposal, decode, encode
 from appliance.raft.ready import Ready, RoleChange
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
@@ -30,25 +30,25 @@ from appliance.storage.wal import ConsensusLog
 
 T = TypeVar("T")
 
-COMPACT_AFTER = 4096
+SNAPSHOT_INTERVAL_ENTRIES = 4096
 """Committed entries between snapshots. Half as many stay in the log, for lagging followers."""
 
-FETCH_EVERY = 2.0
+SNAPSHOT_FETCH_INTERVAL_S = 2.0
 """The minimum interval between snapshot requests."""
 
-_INBOX = 4096
+_MAX_INBOX_SIZE = 4096
 """The number of messages that may queue behind a slow disk. Further ones are dropped, as by a full socket buffer."""
 
-_CERTIFICATE = b"\x30"
+_DER_PREFIX = b"\x30"
 """The first byte of a DER certificate, and of no consensus message. Sent alone, it requests a peer's certificates."""
 
-ASK_EVERY_S = 1.0
+CERTIFICATE_REQUEST_INTERVAL_S = 1.0
 """The minimum interval between certificate requests."""
 
-COMPLAIN_EVERY_S = 60.0
+REJECTION_LOG_INTERVAL_S = 60.0
 """The minimum interval between log lines for the same peer and reason."""
 
-_AHEAD = "this node entered a later term in a failed election, and signs nothing until the next election"
+_AHEAD_FAULT = "this node entered a later term in a failed election, and signs nothing until the next election"
 
 _log = logging.getLogger(__name__)
 
@@ -69,51 +69,51 @@ class ConsensusDriver:
     def __init__(
         self,
         *,
-        me: NodeName,
+        node: NodeName,
         cluster: Cluster,
         settings: Consensus,
-        folder: Path,
+        directory: Path,
         random: random.Random,
         clock: Clock,
-        application: StateMachine,
-        lanes: Transport,
-        signatures: Signatures,
-        compact_after: int = COMPACT_AFTER,
+        state_machine: StateMachine,
+        transport: Transport,
+        signer: Signer,
+        compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         joins: bool = False,
     ) -> None:
-        self._me = me
+        self._node = node
         self._cluster = cluster
         self._settings = settings
-        self._folder = folder
+        self._directory = directory
         self._random = random
         self._clock = clock
-        self._application = application
-        self._lanes = lanes
+        self._state_machine = state_machine
+        self._transport = transport
         self._compact_after = compact_after
-        self._signatures = signatures
-        told = membership_of(cluster)
-        self._others = alternatives(told, me, cluster.members[me].place)
+        self._signer = signer
+        configured = initial_membership(cluster)
+        self._alternatives = bootstrap_alternatives(configured, node, cluster.members[node].address)
         # A joining node has no vote until it is promoted, so its bootstrap membership excludes it.
-        self._bootstrap = told.without(me) if joins else told
+        self._bootstrap = configured.without(node) if joins else configured
         self._inbox: list[Callable[[Monotonic], None]] = []
-        self._answers: list[asyncio.Future[None]] = []
-        self._partners = PeerAddresses()
-        self._losses = LogFaultMonitor()
-        self._met: set[NodeName] = set()
-        self._parted: set[NodeName] = set()
+        self._waiters: list[asyncio.Future[None]] = []
+        self._peer_addresses = PeerAddresses()
+        self._fault_monitor = LogFaultMonitor()
+        self._newly_connected: set[NodeName] = set()
+        self._disconnected: set[NodeName] = set()
         """Peers whose connections have all closed."""
-        self._awake = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._stopping = False
-        self._contradictions = 0
-        self._former_leader: NodeName | None = None
+        self._reported_equivocations = 0
+        self._last_leader: NodeName | None = None
         self.ticks = 0
         """The number of loop iterations, which shows that the loop is not stuck."""
-        self.refused: Counter[NodeName | None] = Counter()
+        self.rejected_counts: Counter[NodeName | None] = Counter()
         """The number of rejected messages per peer."""
-        self._complaints = Throttle(COMPLAIN_EVERY_S)
-        self._fetch_due = self._ask_due = clock()
+        self._log_throttle = Throttle(REJECTION_LOG_INTERVAL_S)
+        self._fetch_due = self._certificate_request_due = clock()
         self._raft: Raft
-        self._log: ConsensusLog
+        self._wal: ConsensusLog
         self._liveness: Liveness
         self._task: asyncio.Task[None]
 
@@ -122,34 +122,34 @@ class ConsensusDriver:
         async with contextlib.AsyncExitStack() as stack:
             # A dedicated thread, so that writes don't queue behind the process's other blocking work.
             self._writer = stack.enter_context(ThreadPoolExecutor(1, "consensus log"))
-            self._log = await loop.run_in_executor(self._writer, ConsensusLog, self._folder)
-            stack.push_async_callback(loop.run_in_executor, self._writer, self._log.close)
+            self._wal = await loop.run_in_executor(self._writer, ConsensusLog, self._directory)
+            stack.push_async_callback(loop.run_in_executor, self._writer, self._wal.close)
             now = self._clock()
-            self._liveness = Liveness(self._cluster.members.keys() - {self._me}, now)
+            self._liveness = Liveness(self._cluster.members.keys() - {self._node}, now)
             self._raft = Raft(
-                node=self._me,
+                node=self._node,
                 bootstrap=self._bootstrap,
                 settings=self._settings,
-                hard_state=self._log.hard_state,
-                kept=self._log.kept,
+                hard_state=self._wal.hard_state,
+                persisted=self._wal.recovered,
                 random=self._random,
                 now=now,
-                keys=self._signatures,
-                others=self._others,
-                accepts=self._accepts,
-                validate=self._application.validate,
+                keys=self._signer,
+                alternatives=self._alternatives,
+                is_well_formed=self._is_well_formed,
+                validate=self._state_machine.validate,
             )
-            self._lanes.attach(self._on_message, self._on_met, self._on_parted)
+            self._transport.attach(self._on_message, self._on_peer_connected, self._on_peer_disconnected)
             self._task = asyncio.create_task(self._run(), name="consensus")
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         # Signal the task instead of cancelling it, so that a write in progress finishes before its file is closed.
         self._stopping = True
-        self._awake.set()
+        self._wakeup.set()
         await asyncio.wait([self._task])
         await self._stack.aclose()
         failure = None if self._task.cancelled() else self._task.exception()
@@ -168,167 +168,174 @@ class ConsensusDriver:
         rejects it.
         """
         check_proposal(data)  # also here, because a ValueError inside the loop would stop consensus
-        return await self._ask(lambda now: self._raft.propose(data, now))
+        return await self._call(lambda now: self._raft.propose(data, now))
 
-    async def add(self, node: NodeName, member: Member) -> None:
+    async def add_member(self, node: NodeName, member: Member) -> None:
         """Add a node as a learner, which is promoted once it has caught up. Only the leader can do this.
 
         Returns once the change is durable here. It is committed when ``status().membership`` shows it. Raises
         OperatorError if the change is rejected.
         """
-        await self._ask(lambda now: self._raft.add(node, member.place, now))
+        await self._call(lambda now: self._raft.add_learner(node, member.address, now))
 
-    async def remove(self, node: NodeName) -> None:
+    async def remove_member(self, node: NodeName) -> None:
         """Remove a member, which may be this node. Only the leader can; it returns and raises as adding one does."""
-        await self._ask(lambda now: self._raft.remove(node, now))
+        await self._call(lambda now: self._raft.remove_member(node, now))
 
-    async def guard(self) -> None:
+    async def enable_bft(self) -> None:
         """Enable BFT mode. Only the leader can; it returns and raises as adding a member does."""
-        await self._ask(self._raft.guard)
+        await self._call(self._raft.enable_bft)
 
-    async def transfer(self, target: NodeName | None = None) -> bool:
+    async def transfer_leadership(self, target: NodeName | None = None) -> bool:
         """Start a leadership transfer (``Raft.transfer_leadership``), and return whether it started."""
-        return await self._ask(lambda now: self._raft.transfer(now, target))
+        return await self._call(lambda now: self._raft.transfer_leadership(now, target))
 
     async def resign(self) -> bool:
         """Start to resign (``Raft.resign``). Returns False if this node is not the leader, or is the only voter."""
-        return await self._ask(self._raft.resign)
+        return await self._call(self._raft.resign)
 
     def live_peers(self) -> frozenset[NodeName]:
         """Return the peers that recently sent an authenticated message."""
-        return self._liveness.live(self._clock())
+        return self._liveness.live_peers(self._clock())
 
     def snapshot(self) -> bytes | None:
         """Return the latest snapshot, encoded for a follower that requests it; None if there is none."""
         snapshot = self._raft.log.snapshot
         return None if snapshot is None else encode_snapshot(snapshot)
 
-    def install(self, sender: NodeName, content: bytes) -> None:
+    def install_snapshot(self, sender: NodeName, content: bytes) -> None:
         """Handle a snapshot requested by ``StateMachine.fetch_snapshot``. Raises RemoteError if it is malformed."""
         snapshot = decode_snapshot(content)
-        self._inbox.append(lambda now: self._raft.install(sender, snapshot, now))
-        self._awake.set()
+        self._inbox.append(lambda now: self._raft.install_snapshot(sender, snapshot, now))
+        self._wakeup.set()
 
     @property
     def faults(self) -> dict[str, str]:
         """The current consensus faults, as messages keyed by subject."""
-        stranger = self._raft.stranger
-        told = {} if stranger is None else {"members": f"{stranger} reports voters that differ from cluster.members"}
-        ahead = {"signing": _AHEAD} if self._raft.is_ahead else {}
-        return {**self._losses.faults, **told, **ahead}
+        mismatched_leader = self._raft.mismatched_leader
+        mismatch = (
+            {}
+            if mismatched_leader is None
+            else {"members": f"{mismatched_leader} reports voters that differ from cluster.members"}
+        )
+        ahead = {"signing": _AHEAD_FAULT} if self._raft.is_ahead else {}
+        return {**self._fault_monitor.faults, **mismatch, **ahead}
 
     def status(self) -> ConsensusStatus:
-        return status_of(self._raft)
+        return build_status(self._raft)
 
     # --- event loop ---------------------------------------------------------------------------------------------------
 
-    async def _ask(self, question: Callable[[Monotonic], T]) -> T:
+    async def _call(self, operation: Callable[[Monotonic], T]) -> T:
         """Run a call on the core inside the loop, and return its result once the resulting ``Ready`` is executed."""
-        carried_out: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        answers: list[T] = []
+        executed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        results: list[T] = []
 
-        def ask(now: Monotonic) -> None:
+        def run(now: Monotonic) -> None:
             try:
-                answers.append(question(now))
+                results.append(operation(now))
             except OperatorError as error:
-                carried_out.set_exception(error)
+                executed.set_exception(error)
             else:
-                self._answers.append(carried_out)
+                self._waiters.append(executed)
 
-        self._inbox.append(ask)
-        self._awake.set()
-        await self._answer(carried_out)
-        return answers[0]
+        self._inbox.append(run)
+        self._wakeup.set()
+        await self._wait_for(executed)
+        return results[0]
 
-    async def _answer(self, answer: asyncio.Future[T]) -> T:
+    async def _wait_for(self, future: asyncio.Future[T]) -> T:
         """Wait for a future. Raises if the driver stops first."""
-        waiting: list[asyncio.Future[T] | asyncio.Task[None]] = [answer, self._task]
+        waiting: list[asyncio.Future[T] | asyncio.Task[None]] = [future, self._task]
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        if not answer.done():
+        if not future.done():
             await asyncio.shield(self._task)
             raise ApplianceError("consensus has stopped on this node")
-        return answer.result()
+        return future.result()
 
     def _on_message(self, sender: NodeName, content: bytes) -> None:
-        self._liveness.heard(sender, self._clock())
+        self._liveness.on_received(sender, self._clock())
         try:
-            if content == _CERTIFICATE:
-                self._introduce_to(sender)
+            if content == _DER_PREFIX:
+                self._send_certificates(sender)
                 return
-            if content.startswith(_CERTIFICATE):
-                self._signatures.learn(content)
+            if content.startswith(_DER_PREFIX):
+                self._signer.add_certificate(content)
                 return
             message = decode(content)
         except RemoteError as error:
-            self._refuse(sender, error.reason)
+            self._record_rejection(sender, error.reason)
             return
-        if len(self._inbox) >= _INBOX:
+        if len(self._inbox) >= _MAX_INBOX_SIZE:
             return
 
         def step(now: Monotonic) -> None:
             try:
                 self._raft.step(sender, message, now)
             except RemoteError as error:
-                self._refuse(sender, error.reason)
+                self._record_rejection(sender, error.reason)
 
         self._inbox.append(step)
-        self._awake.set()
+        self._wakeup.set()
 
-    def _accepts(self, entry: Entry) -> bool:
+    def _is_well_formed(self, entry: Entry) -> bool:
         """Return whether an entry passes the stateless checks, as every entry from a correct leader does."""
         if entry.kind != "members":
-            return self._application.accepts(entry.data) if entry.kind == "data" else entry.kind == "leads"
+            return self._state_machine.is_well_formed(entry.data) if entry.kind == "data" else entry.kind == "leads"
         try:
-            check_places(membership_of_entry(entry))
+            check_addresses(membership_of_entry(entry))
         except RemoteError:
             return False
         return True
 
-    def _refuse(self, sender: NodeName, reason: str) -> None:
-        self.refused[sender] += 1
-        if self._complaints.allows((sender, reason), self._clock()):
+    def _record_rejection(self, sender: NodeName, reason: str) -> None:
+        self.rejected_counts[sender] += 1
+        if self._log_throttle.allows((sender, reason), self._clock()):
             text = (
                 "consensus rejected a message from %s: %s; that node may run another version, be damaged, or be "
                 "Byzantine: compare the versions first (p2pfl-node status), then read its log"
             )
             _log.warning(text, sender, reason, extra={"peer": sender})
 
-    def forsake(self) -> None:
+    def revoke_lease(self) -> None:
         """Stop honouring the leader's lease; see ``Raft.revoke_lease``."""
-        self._inbox.append(lambda _: self._raft.forsake())
-        self._awake.set()
+        self._inbox.append(lambda _: self._raft.revoke_lease())
+        self._wakeup.set()
 
     def restore_lease(self) -> None:
         """Honour the leader's lease again."""
         self._inbox.append(lambda _: self._raft.restore_lease())
-        self._awake.set()
+        self._wakeup.set()
 
-    def introduce(self) -> None:
+    def announce_certificate(self) -> None:
         """Send all known certificates to all peers, after this node's own was renewed."""
-        for peer in self._partners.places.keys() - {self._me}:
-            self._introduce_to(peer)
+        for peer in self._peer_addresses.addresses.keys() - {self._node}:
+            self._send_certificates(peer)
 
-    def _introduce_to(self, peer: NodeName) -> None:
-        for certificate in self._signatures.certificates:
-            self._lanes.send(peer, certificate)
+    def _send_certificates(self, peer: NodeName) -> None:
+        for certificate in self._signer.certificates:
+            self._transport.send(peer, certificate)
 
-    def _ask_for_certificates(self, now: Monotonic) -> None:
-        if self._signatures.unsure and now >= self._ask_due:
-            self._signatures.unsure, self._ask_due = False, Monotonic(now + ASK_EVERY_S)
-            for peer in self._partners.places.keys() - {self._me}:
-                self._lanes.send(peer, _CERTIFICATE)
+    def _request_certificates(self, now: Monotonic) -> None:
+        if self._signer.needs_certificates and now >= self._certificate_request_due:
+            self._signer.needs_certificates, self._certificate_request_due = (
+                False,
+                Monotonic(now + CERTIFICATE_REQUEST_INTERVAL_S),
+            )
+            for peer in self._peer_addresses.addresses.keys() - {self._node}:
+                self._transport.send(peer, _DER_PREFIX)
 
-    def _on_met(self, peer: NodeName) -> None:
-        self._introduce_to(peer)
-        self._met.add(peer)
-        self._parted.discard(peer)
-        self._inbox.append(lambda now: self._raft.met(peer, now))
-        self._awake.set()
+    def _on_peer_connected(self, peer: NodeName) -> None:
+        self._send_certificates(peer)
+        self._newly_connected.add(peer)
+        self._disconnected.discard(peer)
+        self._inbox.append(lambda now: self._raft.on_peer_connected(peer, now))
+        self._wakeup.set()
 
-    def _on_parted(self, peer: NodeName) -> None:
-        self._parted.add(peer)
-        self._inbox.append(lambda now: self._raft.parted(peer, now))
-        self._awake.set()
+    def _on_peer_disconnected(self, peer: NodeName) -> None:
+        self._disconnected.add(peer)
+        self._inbox.append(lambda now: self._raft.on_peer_disconnected(peer, now))
+        self._wakeup.set()
 
     async def _run(self) -> None:
         while not self._stopping:
@@ -339,85 +346,85 @@ class ConsensusDriver:
                 action(now)
             if now >= self._raft.next_deadline:
                 self._raft.tick(now)
-            await self._carry_out(self._raft.ready())
-            self._sign_life()
-            self._ask_for_certificates(now)
-            if self._partners.expire(now):
-                self._lanes.set_members(self._partners.places)
+            await self._execute(self._raft.ready())
+            self._send_pings()
+            self._request_certificates(now)
+            if self._peer_addresses.expire(now):
+                self._transport.set_members(self._peer_addresses.addresses)
             await self._sleep()
 
-    async def _carry_out(self, ready: Ready) -> None:
+    async def _execute(self, ready: Ready) -> None:
         """Persist, then send, then apply (see ``Ready``). A failed write stops the driver."""
-        answers, self._answers = self._answers, []
-        if ready.must_save:
+        waiters, self._waiters = self._waiters, []
+        if ready.must_sync:
             await self._save(ready)
         self._send(ready.messages)
         if ready.members_changed:
-            self._take_members()
+            self._update_members()
         for change in ready.role_changes:
-            self._tell(change)
-        if ready.restored is not None:
-            self._application.restore(ready.restored.state)
+            self._report_role_change(change)
+        if ready.snapshot is not None:
+            self._state_machine.restore(ready.snapshot.state)
         self._apply(ready.committed)
-        if ready.shown is not None:
-            self._application.on_shown(ready.shown, self._raft.roll)
-        if ready.fetch:
-            self._fetch(ready.fetch)
-        self._losses.observe(self._raft)
-        for found in self._raft.contradictions[self._contradictions :]:
-            self._application.on_contradiction(found)
-        self._contradictions = len(self._raft.contradictions)
-        for answer in answers:
-            if not answer.done():
-                answer.set_result(None)
+        if ready.certified is not None:
+            self._state_machine.on_certified(ready.certified, self._raft.voter_history)
+        if ready.fetch_from:
+            self._fetch_snapshot(ready.fetch_from)
+        self._fault_monitor.update(self._raft)
+        for equivocation in self._raft.equivocations[self._reported_equivocations :]:
+            self._state_machine.on_equivocation(equivocation)
+        self._reported_equivocations = len(self._raft.equivocations)
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
 
-    def _take_members(self) -> None:
+    def _update_members(self) -> None:
         now = self._clock()
-        members = members_of(self._raft.members, self._cluster)
-        if self._me not in members:
+        members = resolve_members(self._raft.members, self._cluster)
+        if self._node not in members:
             # This node is joining, or was removed and may be added again. Its log may not list the current leader.
-            others = {name: place for name, place in self._cluster.members.items() if name != self._me}
+            others = {name: member for name, member in self._cluster.members.items() if name != self._node}
             members = {**others, **members}
         # A node that is being removed stays a member until the removal is committed.
-        reached = {**members_of(self._raft.settled_members, self._cluster), **members}
-        self._liveness.set_peers(reached.keys() - {self._me}, now)
-        self._partners.set_members(reached, now)
-        self._lanes.set_members(self._partners.places)
-        self._application.on_members(members)
+        peers = {**resolve_members(self._raft.committed_members, self._cluster), **members}
+        self._liveness.set_peers(peers.keys() - {self._node}, now)
+        self._peer_addresses.set_members(peers, now)
+        self._transport.set_members(self._peer_addresses.addresses)
+        self._state_machine.on_members_change(members)
 
-    def _fetch(self, nodes: tuple[NodeName, ...]) -> None:
+    def _fetch_snapshot(self, nodes: tuple[NodeName, ...]) -> None:
         now = self._clock()
         if now >= self._fetch_due:
-            self._fetch_due = Monotonic(now + FETCH_EVERY)
-            self._application.fetch_snapshot(nodes)
+            self._fetch_due = Monotonic(now + SNAPSHOT_FETCH_INTERVAL_S)
+            self._state_machine.fetch_snapshot(nodes)
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
         """Apply committed entries, and take a snapshot at each index where all nodes do."""
-        log, done = self._raft.log, 0
+        log, applied = self._raft.log, 0
         for count, entry in enumerate(entries, 1):
             if log.is_checkpoint(entry.index, self._compact_after):
-                self._application.on_committed(entries[done:count])
-                done = count
+                self._state_machine.on_committed(entries[applied:count])
+                applied = count
                 # Signatures don't cover entries of release 0.1, so a cluster in BFT mode does not replicate them.
-                is_old = log.membership_at(entry.index).guarded and log.has_unchained
-                keep = 0 if is_old else self._compact_after // 2
-                self._raft.compact(entry.index, self._application.snapshot(), keep)
-                self._awake.set()
-        if done < len(entries):
-            self._application.on_committed(entries[done:])
+                has_legacy_entries = log.membership_at(entry.index).guarded and log.has_unchained
+                keep = 0 if has_legacy_entries else self._compact_after // 2
+                self._raft.compact(entry.index, self._state_machine.snapshot(), keep)
+                self._wakeup.set()
+        if applied < len(entries):
+            self._state_machine.on_committed(entries[applied:])
 
-    def _tell(self, change: RoleChange) -> None:
-        if self._former_leader not in (None, change.leader):
+    def _report_role_change(self, change: RoleChange) -> None:
+        if self._last_leader not in (None, change.leader):
             # A leader that was replaced for being silent counts as down at once, so that neither the next round nor
             # an anonymous route waits for it. A leader that resigned was just heard from, and is still connected.
-            silent_s = 0.0 if self._former_leader in self._parted else self._settings.election_timeout_s / 2
-            self._liveness.doubt(self._former_leader, silent_s, self._clock())
-        self._former_leader = change.leader or self._former_leader
-        self._application.on_role(change.role, change.term, change.leader)
+            silent_s = 0.0 if self._last_leader in self._disconnected else self._settings.election_timeout_s / 2
+            self._liveness.suspect(self._last_leader, silent_s, self._clock())
+        self._last_leader = change.leader or self._last_leader
+        self._state_machine.on_role_change(change.role, change.term, change.leader)
 
     async def _save(self, ready: Ready) -> None:
         saving = asyncio.get_running_loop().run_in_executor(
-            self._writer, self._log.save, ready.hard_state, ready.compaction, ready.truncate_from, ready.entries
+            self._writer, self._wal.save, ready.hard_state, ready.compaction, ready.truncate_from, ready.entries
         )
         while not saving.done():
             await asyncio.wait([saving], timeout=self._settings.heartbeat_interval_s)
@@ -428,21 +435,21 @@ class ConsensusDriver:
     def _send(self, messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
         now = self._clock()
         for peer, message in messages:
-            self._lanes.send(peer, encode(message))
-            self._liveness.told(peer, now)
+            self._transport.send(peer, encode(message))
+            self._liveness.on_sent(peer, now)
 
-    def _sign_life(self) -> None:
+    def _send_pings(self) -> None:
         # Ping new connections at once, so that the peer learns the prepared point with which this node started.
-        peers = self._met.union(self._liveness.to_ping(self._clock()))
-        self._met.clear()
-        self._send([(peer, self._raft.sign_of_life()) for peer in sorted(peers)])
+        peers = self._newly_connected.union(self._liveness.due_for_ping(self._clock()))
+        self._newly_connected.clear()
+        self._send([(peer, self._raft.build_ping()) for peer in sorted(peers)])
 
     async def _sleep(self) -> None:
         """Wait for a message, a call or the next deadline."""
         due = min(self._raft.next_deadline, self._liveness.next_ping)
-        alarm = asyncio.get_running_loop().call_later(max(0.0, due - self._clock()), self._awake.set)
+        timer = asyncio.get_running_loop().call_later(max(0.0, due - self._clock()), self._wakeup.set)
         try:
-            await self._awake.wait()
+            await self._wakeup.wait()
         finally:
-            alarm.cancel()
-        self._awake.clear()
+            timer.cancel()
+        self._wakeup.clear()

@@ -19,7 +19,7 @@ class StateMachine(Protocol):
     An exception from any of them stops consensus on this node, as a disk failure does.
     """
 
-    def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
+    def on_role_change(self, role: Role, term: Term, leader: NodeName | None) -> None:
         """Handle a change of this node's role, term or known leader."""
 
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
@@ -28,16 +28,16 @@ class StateMachine(Protocol):
         They include consensus' own entries (kinds ``leads`` and ``members``).
         """
 
-    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
+    def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
         """Record committed entries with their QC, and the voter history, for audit. Some repeat after a restart."""
 
-    def on_contradiction(self, found: Equivocation) -> None:
+    def on_equivocation(self, equivocation: Equivocation) -> None:
         """Handle evidence that members have signed conflicting votes."""
 
-    def on_members(self, members: Mapping[NodeName, Member]) -> None:
+    def on_members_change(self, members: Mapping[NodeName, Member]) -> None:
         """Handle the current members, at startup and on each change. They include this node unless it was removed."""
 
-    def accepts(self, data: bytes) -> bool:
+    def is_well_formed(self, data: bytes) -> bool:
         """Return whether an entry's data passes the stateless checks. The result must be the same on every node."""
 
     def validate(self, proposal: Proposal) -> Objection | None:
@@ -53,17 +53,17 @@ class StateMachine(Protocol):
         """Request these nodes' latest snapshots, and pass the responses to the consensus driver."""
 
 
-class Signatures(SigningKeys, Protocol):
+class Signer(SigningKeys, Protocol):
     """Signs as this node, and verifies other nodes' signatures against their X.509 certificates."""
 
-    unsure: bool
+    needs_certificates: bool
     """Set when a signature could not be verified, possibly because a certificate is missing."""
 
     @property
     def certificates(self) -> list[bytes]:
         """All known certificates (DER), to send to peers."""
 
-    def learn(self, certificate: bytes) -> None:
+    def add_certificate(self, certificate: bytes) -> None:
         """Add a certificate from a peer. Raises RemoteError if it is not a node certificate of this cluster."""
 
 
@@ -72,9 +72,9 @@ class Transport(Protocol):
 
     def attach(
         self,
-        heard: Callable[[NodeName, bytes], None],
-        met: Callable[[NodeName], None],
-        parted: Callable[[NodeName], None],
+        on_message: Callable[[NodeName, bytes], None],
+        on_connected: Callable[[NodeName], None],
+        on_disconnected: Callable[[NodeName], None],
     ) -> None:
         """Register callbacks, run on the event loop, for messages and for peers that connect or disconnect."""
 

@@ -16,10 +16,10 @@ from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Cluster, Consensus, Member
-from appliance.consensus.addresses import membership_of
+from appliance.consensus.addresses import initial_membership
 from appliance.consensus.interfaces import StateMachine
 from appliance.consensus.peers import Liveness
-from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, load, read_secret
+from appliance.consensus.raftos_shim import JsonSerializer, TolerantCryptor, import_raftos, read_shared_secret
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, Index
 from appliance.raft.ready import Role
@@ -27,7 +27,7 @@ from appliance.raft.ready import Role
 _log = logging.getLogger(__name__)
 
 
-class RaftosStanding(NamedTuple):
+class RaftosStatus(NamedTuple):
     """The term, the membership, and how often each member has led according to the committed entries."""
 
     term: Term
@@ -49,72 +49,74 @@ class RaftosEngine:
     def __init__(
         self,
         *,
-        me: NodeName,
+        node: NodeName,
         cluster: Cluster,
         settings: Consensus,
-        folder: Path,
+        directory: Path,
         clock: Clock,
-        application: StateMachine,
+        state_machine: StateMachine,
     ) -> None:
-        self._raftos = load()
+        self._raftos = import_raftos()
         for name, member in cluster.members.items():
             if not re.fullmatch(r"[0-9]+(\.[0-9]+){3}", member.host):
                 raise OperatorError(f"cluster.members.{name}.host: raftos needs an IPv4 address, not {member.host}")
         self._raftos.configure(
             {
-                "log_path": str(folder),
+                "log_path": str(directory),
                 "serializer": JsonSerializer,
                 "heartbeat_interval": settings.heartbeat_interval_s,
                 "step_down_missed_heartbeats": settings.election_timeout_s / settings.heartbeat_interval_s,
                 "election_interval_spread": 2,
-                "secret_key": read_secret(settings),
+                "secret_key": read_shared_secret(settings),
                 "salt": cluster.name.encode(),
                 "cryptor": self._raftos.cryptors.Cryptor,
                 "on_leader": self._begin_term,
             }
         )
         self._raftos.config.cryptor = TolerantCryptor(self._raftos.config.cryptor)
-        self._me = me
+        self._name = node
         self._cluster = cluster
         self._ids = {name: f"{member.host}:{member.consensus_port}" for name, member in cluster.members.items()}
         self._names = {id_: name for name, id_ in self._ids.items()}
         self._heartbeat_s = settings.heartbeat_interval_s
         self._clock = clock
-        self._application = application
-        self._liveness = Liveness(set(cluster.members) - {me}, clock())
+        self._state_machine = state_machine
+        self._liveness = Liveness(set(cluster.members) - {node}, clock())
         self._turns: Counter[NodeName] = Counter()
         self._failure: OSError | None = None
         self._started = False
         self.ticks = 0
         self.faults: dict[str, str] = {}
         self._task: asyncio.Task[None]
-        self._told: tuple[Role, Term, NodeName | None]
-        self.refused: Counter[NodeName | None] = Counter()
+        self._reported_role: tuple[Role, Term, NodeName | None]
+        self.rejected_counts: Counter[NodeName | None] = Counter()
 
     async def __aenter__(self) -> Self:
         _log.warning(
             "consensus.engine is raftos 0.2.6, which is unsafe: it can elect two leaders in a term and lose committed "
             "models; remove the key on all nodes (docs/internals/consensus.md)"
         )
-        loop, me = asyncio.get_running_loop(), self._cluster.members[self._me]
-        self._node = node = self._raftos.server.Node((me.host, me.consensus_port), loop)
+        loop, own_member = asyncio.get_running_loop(), self._cluster.members[self._name]
+        self._node = node = self._raftos.server.Node((own_member.host, own_member.consensus_port), loop)
         for name, peer in self._cluster.members.items():
-            if name != self._me:
+            if name != self._name:
                 node.update_cluster((peer.host, peer.consensus_port))
-        self._handle = node.state.request_handler
-        node.state.request_handler = self._received
+        self._upstream_handler = node.state.request_handler
+        node.state.request_handler = self._on_message
         node.state.state_machine.apply = self._apply
         try:
             await node.start()
         except OSError as error:
-            raise OperatorError(f"consensus can't use UDP {me.host}:{me.consensus_port} ({error.strerror})") from error
-        self._told = (Role.FOLLOWER, node.state.storage.term, None)
+            raise OperatorError(
+                f"consensus can't use UDP {own_member.host}:{own_member.consensus_port} ({error.strerror})"
+            ) from error
+        self._reported_role = (Role.FOLLOWER, node.state.storage.term, None)
         self._started = True
         self._task = asyncio.create_task(self._run(), name="raftos")
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._task.cancel()
         await asyncio.wait([self._task])
@@ -126,50 +128,50 @@ class RaftosEngine:
 
     async def propose(self, data: bytes) -> tuple[Index, Term] | None:
         """Propose an entry, and return its index and term; None if this node is not the leader. There is no fsync."""
-        return self._write("data", data) if self._role is Role.LEADER else None
+        return self._append("data", data) if self._role is Role.LEADER else None
 
     async def resign(self) -> bool:
         """Step down; the next leader is random. Returns False if this node is not the leader, or is the only member."""
         if self._role is not Role.LEADER or len(self._ids) == 1:
             return False
         self._node.state.to_follower()
-        self._observe()
+        self._report_role_change()
         return True
 
-    async def add(self, node: NodeName, member: Member) -> None:  # noqa: ARG002 - part of the interface
+    async def add_member(self, node: NodeName, member: Member) -> None:  # noqa: ARG002 - part of the interface
         """Raise OperatorError."""
         raise OperatorError(f"{node} can't be added: the raftos engine does not support membership changes")
 
-    async def remove(self, node: NodeName) -> None:
+    async def remove_member(self, node: NodeName) -> None:
         """Raise OperatorError."""
         raise OperatorError(f"{node} can't be removed: the raftos engine does not support membership changes")
 
-    async def guard(self) -> None:
+    async def enable_bft(self) -> None:
         """Raise OperatorError."""
         raise OperatorError("the raftos engine trusts every member, and has no Byzantine fault tolerance")
 
     def snapshot(self) -> None:
         """Return None, because raftos has no snapshots."""
 
-    def install(self, sender: NodeName, content: bytes) -> None:  # noqa: ARG002 - part of the interface
+    def install_snapshot(self, sender: NodeName, content: bytes) -> None:  # noqa: ARG002 - part of the interface
         """Raise RemoteError, because raftos never requests a snapshot."""
         raise RemoteError(f"{sender} sent an unsolicited snapshot")
 
     def live_peers(self) -> frozenset[NodeName]:
         """Return the peers that recently sent a message."""
-        return self._liveness.live(self._clock())
+        return self._liveness.live_peers(self._clock())
 
-    def forsake(self) -> None:
+    def revoke_lease(self) -> None:
         """Do nothing: raftos follows a leader for as long as it receives its heartbeats."""
 
     def restore_lease(self) -> None:
         """Do nothing: the lease is never revoked."""
 
-    def introduce(self) -> None:
+    def announce_certificate(self) -> None:
         """Do nothing: raftos uses no certificates."""
 
-    def status(self) -> RaftosStanding:
-        return RaftosStanding(self._node.state.storage.term, membership_of(self._cluster), dict(self._turns))
+    def status(self) -> RaftosStatus:
+        return RaftosStatus(self._node.state.storage.term, initial_membership(self._cluster), dict(self._turns))
 
     # --- hooks into raftos --------------------------------------------------------------------------------------------
 
@@ -177,7 +179,7 @@ class RaftosEngine:
     def _role(self) -> Role:
         return Role(type(self._node.state.state).__name__.lower())
 
-    def _write(self, kind: str, data: bytes) -> tuple[Index, Term]:
+    def _append(self, kind: str, data: bytes) -> tuple[Index, Term]:
         """Append like raftos' ``execute_command``, but without its future, which hangs if leadership is lost."""
         leader = self._node.state.state
         term: Term = leader.log.write(leader.storage.term, {kind: base64.b64encode(data).decode()})["term"]
@@ -185,49 +187,49 @@ class RaftosEngine:
         return leader.log.last_log_index, term
 
     def _begin_term(self) -> None:
-        self._observe()
-        self._write("leads", self._me.encode())
+        self._report_role_change()
+        self._append("leads", self._name.encode())
 
-    def _received(self, data: dict[str, Any]) -> None:
+    def _on_message(self, data: dict[str, Any]) -> None:
         sender = self._names.get("{}:{}".format(*data["sender"]))
         if not self._started:
             return
         if sender is None or "type" not in data:
-            self.refused[sender] += 1
+            self.rejected_counts[sender] += 1
             return
-        self._liveness.heard(sender, self._clock())
+        self._liveness.on_received(sender, self._clock())
         if data["type"] != "ping":
             try:
-                self._handle(data)
-                self._observe()
+                self._upstream_handler(data)
+                self._report_role_change()
             except OSError as error:
                 self._failure = self._failure or error
 
     def _apply(self, command: dict[str, str]) -> None:
         """Apply one entry. raftos calls this for each entry that it considers committed, before marking it applied."""
-        self._observe()
+        self._report_role_change()
         log = self._node.state.log
         index = log.last_applied + 1
         kind, text = next(iter(command.items()))
         entry = Entry(index, log[index]["term"], "data" if kind == "data" else "leads", base64.b64decode(text))
         if kind != "data":  # "leads", or "no-op" of release 0.1
             self._turns[entry.data.decode()] += 1
-        self._application.on_committed((entry,))
+        self._state_machine.on_committed((entry,))
 
-    def _observe(self) -> None:
+    def _report_role_change(self) -> None:
         """Report a change of role, term or leader. raftos reports few, so each message and heartbeat calls this."""
-        seen = (self._role, self._node.state.storage.term, self._names.get(self._raftos.get_leader()))
-        if seen != self._told:
-            self._told = seen
-            self._application.on_role(*seen)
+        current = (self._role, self._node.state.storage.term, self._names.get(self._raftos.get_leader()))
+        if current != self._reported_role:
+            self._reported_role = current
+            self._state_machine.on_role_change(*current)
 
     async def _run(self) -> None:
         while self._failure is None:
             self.ticks += 1
-            self._observe()
+            self._report_role_change()
             now = self._clock()
-            for peer in self._liveness.to_ping(now):
+            for peer in self._liveness.due_for_ping(now):
                 await self._node.send({"type": "ping"}, self._ids[peer])
-                self._liveness.told(peer, now)
+                self._liveness.on_sent(peer, now)
             await asyncio.sleep(self._heartbeat_s)
         raise self._failure

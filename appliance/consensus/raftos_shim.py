@@ -12,12 +12,12 @@ from cryptography.fernet import InvalidToken
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Consensus
-from appliance.storage.secret_files import read_guarded
+from appliance.storage.secret_files import read_secret
 
 SECRET_SIZE = 32
 
 
-def require() -> None:
+def require_raftos() -> None:
     """Raise OperatorError, with the command to install it, if raftos is not installed."""
     if importlib.util.find_spec("raftos") is None:
         raise OperatorError(
@@ -26,12 +26,12 @@ def require() -> None:
         )
 
 
-def read_secret(settings: Consensus) -> bytes:
+def read_shared_secret(settings: Consensus) -> bytes:
     """Read the shared secret for raftos' cipher. Raises OperatorError if it is missing or unusable."""
     path = settings.raftos_secret
     if path is None:
         raise OperatorError("consensus.raftos_secret is missing; it names a file of 32 random bytes")
-    secret = read_guarded(path)
+    secret = read_secret(path)
     if len(secret) != SECRET_SIZE:
         raise OperatorError(
             f"{path}: has {len(secret)} bytes, and consensus.raftos_secret must have {SECRET_SIZE}; "
@@ -40,21 +40,21 @@ def read_secret(settings: Consensus) -> bytes:
     return secret
 
 
-def load() -> Any:
+def import_raftos() -> Any:
     """Import and patch raftos. Raises OperatorError if it is not installed.
 
     raftos imports msgpack, which only its default serializer uses. It also needs the ``loop`` argument of asyncio.Queue
     (removed in Python 3.10) and asyncio.futures.InvalidStateError (moved in 3.8).
     """
-    require()
+    require_raftos()
     sys.modules.setdefault("msgpack", types.ModuleType("msgpack"))
     import raftos  # noqa: PLC0415 - an optional dependency
 
     def queue(loop: asyncio.AbstractEventLoop) -> asyncio.Queue[Any]:  # noqa: ARG001 - upstream passes it by name
         return asyncio.Queue()
 
-    older = types.SimpleNamespace(**{**vars(asyncio), "Queue": queue, "futures": asyncio.exceptions})
-    raftos.server.asyncio = raftos.state.asyncio = older
+    patched_asyncio = types.SimpleNamespace(**{**vars(asyncio), "Queue": queue, "futures": asyncio.exceptions})
+    raftos.server.asyncio = raftos.state.asyncio = patched_asyncio
     return raftos
 
 

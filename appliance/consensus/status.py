@@ -28,12 +28,12 @@ class ConsensusStatus:
     commit_index: Index
     last_index: Index
     first_index: Index
-    settled: bool
+    is_established_leader: bool
     membership: Membership
     turns: dict[NodeName, int]
 
 
-def status_of(raft: Raft) -> ConsensusStatus:
+def build_status(raft: Raft) -> ConsensusStatus:
     log = raft.log
     return ConsensusStatus(
         role=raft.role,
@@ -41,10 +41,10 @@ def status_of(raft: Raft) -> ConsensusStatus:
         leader=raft.leader,
         commit_index=log.commit,
         last_index=log.last_index,
-        first_index=log.start + 1,
-        settled=raft.settled,
-        membership=raft.settled_members,
-        turns={node: log.turns.of(node) for node in sorted(raft.members.names)},
+        first_index=log.compacted_index + 1,
+        is_established_leader=raft.is_established_leader,
+        membership=raft.committed_members,
+        turns={node: log.turns.terms_led(node) for node in sorted(raft.members.names)},
     )
 
 
@@ -61,25 +61,27 @@ class LogFaultMonitor:
     def __init__(self) -> None:
         self.faults: dict[str, str] = {}
 
-    def observe(self, raft: Raft) -> None:
+    def update(self, raft: Raft) -> None:
         """Update the faults from the core's detectors."""
-        faults = {f"log of {loss.node}": _loss(loss) for loss in raft.losses}
-        faults |= {f"log of {node}": _CONTRADICTS for found in raft.contradictions for node in found.nodes}
-        for about in faults.keys() - self.faults.keys():
-            _log.warning("%s: %s", about, faults[about], extra={"is_news": True})
-        for about in self.faults.keys() - faults.keys():
-            _log.info("%s: the fault has cleared", about, extra={"is_news": True})
+        faults = {f"log of {fault.node}": _describe_amnesia(fault) for fault in raft.amnesia_faults}
+        faults |= {
+            f"log of {node}": _EQUIVOCATION_FAULT for equivocation in raft.equivocations for node in equivocation.nodes
+        }
+        for subject in faults.keys() - self.faults.keys():
+            _log.warning("%s: %s", subject, faults[subject], extra={"is_news": True})
+        for subject in self.faults.keys() - faults.keys():
+            _log.info("%s: the fault has cleared", subject, extra={"is_news": True})
         self.faults = faults
 
 
-_CONTRADICTS = (
+_EQUIVOCATION_FAULT = (
     "the node has signed conflicting votes. Either it is Byzantine, or an old copy of its state directory was "
     "started. Compare p2pfl-node model list on all nodes: if they differ, the lineage has forked"
 )
 
 
-def _loss(loss: LostEntries) -> str:
+def _describe_amnesia(fault: LostEntries) -> str:
     return (
-        f"it was rolled back from entry {loss.held} to entry {loss.end}: its directory was erased, or restored from an "
+        f"it was rolled back from entry {fault.previous_index} to entry {fault.current_index}: its directory was erased, or restored from an "
         f"old copy. The leader will replicate the missing entries. If there is no leader, start the nodes that are down"
     )

@@ -41,14 +41,14 @@ def blind(message: bytes, salt: bytes, factor: bytes, key: RSAPublicKey) -> byte
         RemoteError: the modulus is not coprime with the encoded message, so the key is not a valid RSA key.
     """
     public = key.public_numbers()
-    encoded = int.from_bytes(encode(message, salt, key.key_size - 1), "big")
+    encoded = int.from_bytes(emsa_pss_encode(message, salt, key.key_size - 1), "big")
     if math.gcd(encoded, public.n) != 1:
         raise RemoteError("token: the aggregator's token key is not an RSA key")
-    blinded = encoded * pow(_number(factor, public.n), public.e, public.n) % public.n
-    return blinded.to_bytes(_size(key), "big")
+    blinded = encoded * pow(_blinding_factor(factor, public.n), public.e, public.n) % public.n
+    return blinded.to_bytes(_modulus_bytes(key), "big")
 
 
-def finalize(message: bytes, signature: bytes, factor: bytes, key: RSAPublicKey) -> bytes:
+def finalize(message: bytes, blind_signature: bytes, factor: bytes, key: RSAPublicKey) -> bytes:
     """Unblind and verify a blind signature (``Finalize``, section 4.4).
 
     Raises:
@@ -56,15 +56,15 @@ def finalize(message: bytes, signature: bytes, factor: bytes, key: RSAPublicKey)
     """
     n = key.public_numbers().n
     try:
-        inverse = pow(_number(factor, n), -1, n)
+        inverse = pow(_blinding_factor(factor, n), -1, n)
     except ValueError:
         raise RemoteError("token: the aggregator's token key is not an RSA key") from None
-    whole = (int.from_bytes(signature, "big") * inverse % n).to_bytes(_size(key), "big")
-    verify(message, whole, key)
-    return whole
+    unblinded = (int.from_bytes(blind_signature, "big") * inverse % n).to_bytes(_modulus_bytes(key), "big")
+    verify(message, unblinded, key)
+    return unblinded
 
 
-def sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes:
+def blind_sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes:
     """Sign a blinded message (``BlindSign``, section 4.3).
 
     Raises:
@@ -72,14 +72,14 @@ def sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes:
     """
     n, e = key.public_key().public_numbers().n, key.public_key().public_numbers().e
     number = int.from_bytes(blinded, "big")
-    if len(blinded) != _size(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:
+    if len(blinded) != _modulus_bytes(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:
         raise RemoteError("token: the request is not a blinded message")
-    factor = _number(random(_size(key) + FACTOR_MARGIN_BYTES), n)
-    signature = _power(number * pow(factor, e, n) % n, key) * pow(factor, -1, n) % n
+    factor = _blinding_factor(random(_modulus_bytes(key) + FACTOR_MARGIN_BYTES), n)
+    signature = _rsasp1(number * pow(factor, e, n) % n, key) * pow(factor, -1, n) % n
     # A faulty signature would leak the private key (RFC 9474, section 4.3, step 4).
     if pow(signature, e, n) != number:
         raise ArithmeticError("a blind signature does not verify: this machine may have a hardware fault")
-    return signature.to_bytes(_size(key), "big")
+    return signature.to_bytes(_modulus_bytes(key), "big")
 
 
 def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
@@ -90,20 +90,20 @@ def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
         raise RemoteError("token: its signature is not valid for this round") from None
 
 
-def encode(message: bytes, salt: bytes, bits: int) -> bytes:
+def emsa_pss_encode(message: bytes, salt: bytes, bits: int) -> bytes:
     """Return EMSA-PSS-ENCODE (RFC 8017, section 9.1.1) of a message, for a modulus of ``bits`` + 1 bits."""
     size = -(-bits // 8)
     digest = _sha384(bytes(8) + _sha384(message) + salt)
     block = bytes(size - SALT_BYTES - _HASH_BYTES - 2) + b"\x01" + salt
-    masked = bytes(a ^ b for a, b in zip(block, _mask(digest, len(block)), strict=True))
+    masked = bytes(a ^ b for a, b in zip(block, _mgf1(digest, len(block)), strict=True))
     unused = 8 * size - bits
     return bytes([masked[0] & 0xFF >> unused]) + masked[1:] + digest + b"\xbc"
 
 
-def _mask(seed: bytes, length: int) -> bytes:
+def _mgf1(seed: bytes, length: int) -> bytes:
     """Return MGF1 (RFC 8017, appendix B.2.1)."""
     blocks = -(-length // _HASH_BYTES)
-    return b"".join(_sha384(seed + count.to_bytes(4, "big")) for count in range(blocks))[:length]
+    return b"".join(_sha384(seed + counter.to_bytes(4, "big")) for counter in range(blocks))[:length]
 
 
 def _sha384(content: bytes) -> bytes:
@@ -112,22 +112,22 @@ def _sha384(content: bytes) -> bytes:
     return state.finalize()
 
 
-def _number(factor: bytes, n: int) -> int:
+def _blinding_factor(factor: bytes, n: int) -> int:
     """Map random bytes to an integer from 1 to n - 1."""
     return int.from_bytes(factor, "big") % (n - 1) + 1
 
 
-def _size(key: RSAPublicKey | RSAPrivateKey) -> int:
+def _modulus_bytes(key: RSAPublicKey | RSAPrivateKey) -> int:
     return -(-key.key_size // 8)
 
 
-def _power(number: int, key: RSAPrivateKey) -> int:
+def _rsasp1(number: int, key: RSAPrivateKey) -> int:
     """Compute RSASP1 with the Chinese remainder theorem (RFC 8017, section 5.2.1)."""
-    p, q, dp, dq, inverse = _parts(key)
-    low = pow(number % q, dq, q)
-    return low + q * ((pow(number % p, dp, p) - low) * inverse % p)
+    p, q, dp, dq, q_inv = _crt_parameters(key)
+    s2 = pow(number % q, dq, q)
+    return s2 + q * ((pow(number % p, dp, p) - s2) * q_inv % p)
 
 
-def _parts(key: RSAPrivateKey) -> tuple[int, int, int, int, int]:
+def _crt_parameters(key: RSAPrivateKey) -> tuple[int, int, int, int, int]:
     numbers = key.private_numbers()
     return numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp

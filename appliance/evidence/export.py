@@ -9,24 +9,24 @@ import msgspec
 from appliance.common.ids import NodeName, RequestId
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.study import Study
-from appliance.evidence.store import Found, said
-from appliance.protocol.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, read_demand
+from appliance.evidence.store import StoredEvidence, decode_audited_entry
+from appliance.protocol.requests import SetApproval, SignedRequest, SiteRequest, StartStudy, decode_site_request
 from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import digest_of
+from appliance.raft.hash_chain import hash_entry
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import Entry, Hash, Index, LogPoint, QuorumCertificate
-from appliance.raft.quorum_certificates import content_of
-from appliance.raft.recovery import TERMS
+from appliance.raft.quorum_certificates import encode_vote
+from appliance.raft.recovery import RECOVERY_TERM_STEP
 
 FORMAT = "p2pfl-node evidence 1"
 
 
-def evidence_of(
+def build_evidence(
     study: Study,
     lineage: Sequence[GlobalModel],
     sites: Mapping[NodeName, bool],
     *,
-    kept: Found,
+    stored: StoredEvidence,
     certificates: Iterable[bytes],
     cluster: str,
     started: tuple[NodeName, float],
@@ -40,109 +40,118 @@ def evidence_of(
         certificates: all certificates known to the node (DER).
         started: the site that started the study, and when. Distinguishes it from a deleted study with equal settings.
     """
-    models = {_place(model): model for model in lineage}
-    start = _find_start(kept, study, started)
+    models = {_version_key(model): model for model in lineage}
+    start = _find_start(stored, study, started)
     decided: dict[NodeName, bool] = {}
-    requests: set[RequestId] = set()
+    seen_requests: set[RequestId] = set()
     signed: set[tuple[int, bool]] = set()
     histories: list[VoterHistory] = []
     steps = []
-    for roll, stretch in kept.stretches:
-        if not histories or histories[-1].first != roll.first or len(roll.changes) < len(histories[-1].changes):
-            histories.append(roll)
-        histories[-1] = roll
-        shown = []
-        for entry in stretch.entries:
-            found, is_shown = said(entry), False
+    for history, certified in stored.segments:
+        if not histories or histories[-1].first != history.first or len(history.changes) < len(histories[-1].changes):
+            histories.append(history)
+        histories[-1] = history
+        items = []
+        for entry in certified.entries:
+            payload, is_disclosed = decode_audited_entry(entry), False
             # Nodes ignore an entry that is committed a second time, so duplicates are redacted.
-            if isinstance(found, GlobalModel):
-                is_shown = entry.index > start and models.get(_place(found)) == found and _place(found) not in signed
-                if is_shown:
-                    signed.add(_place(found))
-            elif isinstance(found, SignedRequest) and (demand := read_demand(found)).request not in requests:
-                requests.add(demand.request)
-                is_shown = entry.index == start or (entry.index > start and _is_decision(demand, study))
-                if is_shown:
-                    decided[demand.by] = not isinstance(demand.change, SetApproval) or demand.change.approves
-            shown.append(entry if is_shown else digest_of(entry))
-        if any(isinstance(each, Entry) for each in shown):
-            steps.append({"history": len(histories) - 1, **_step(stretch.before, shown, stretch.proof)})
-    undecided = {site: approves for site, approves in sites.items() if decided.get(site) != approves}
-    text = msgspec.json.encode(study, order="sorted")
+            if isinstance(payload, GlobalModel):
+                is_disclosed = (
+                    entry.index > start
+                    and models.get(_version_key(payload)) == payload
+                    and _version_key(payload) not in signed
+                )
+                if is_disclosed:
+                    signed.add(_version_key(payload))
+            elif (
+                isinstance(payload, SignedRequest)
+                and (request := decode_site_request(payload)).request not in seen_requests
+            ):
+                seen_requests.add(request.request)
+                is_disclosed = entry.index == start or (entry.index > start and _is_decision(request, study))
+                if is_disclosed:
+                    decided[request.by] = not isinstance(request.change, SetApproval) or request.change.approves
+            items.append(entry if is_disclosed else hash_entry(entry))
+        if any(isinstance(each, Entry) for each in items):
+            steps.append({"history": len(histories) - 1, **_encode_segment(certified.before, items, certified.proof)})
+    unsigned_decisions = {site: approves for site, approves in sites.items() if decided.get(site) != approves}
+    study_json = msgspec.json.encode(study, order="sorted")
     content = {
         "format": FORMAT,
         "cluster": cluster,
-        "study": text.decode(),
-        "certificates": [_text(each) for each in certificates],
-        "histories": [_history(roll) for roll in histories],
+        "study": study_json.decode(),
+        "certificates": [_base64(each) for each in certificates],
+        "histories": [_encode_history(history) for history in histories],
         "steps": steps,
-        "contradictions": [[_proof(first), _proof(second)] for first, second in kept.contradictions],
-        "unsigned": {"sites": undecided, "versions": _never_signed(lineage, signed)},
+        "contradictions": [
+            [_encode_certificate(first), _encode_certificate(second)] for first, second in stored.equivocations
+        ],
+        "unsigned": {"sites": unsigned_decisions, "versions": _inherited_versions(lineage, signed)},
     }
     return msgspec.json.encode(content)
 
 
-def _never_signed(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
+def _inherited_versions(lineage: Sequence[GlobalModel], signed: Container[tuple[int, bool]]) -> list[GlobalModel]:
     """Return the versions inherited at a cluster's bootstrap: created by 0.1, or uncommitted when nodes were lost.
 
     Any other version without signatures will reach the store soon or has lost them, and an auditor must see the gap.
     """
-    found: list[GlobalModel] = []
+    inherited: list[GlobalModel] = []
     gap: list[GlobalModel] = []
-    former = None
+    previous_generation = None
     for model in lineage:
-        if _place(model) not in signed:
+        if _version_key(model) not in signed:
             gap.append(model)
             continue
-        beginning = model.term // TERMS
-        if beginning != former:
-            found += gap
-        gap, former = [], beginning
-    return gap if former is None else found
+        generation = model.term // RECOVERY_TERM_STEP
+        if generation != previous_generation:
+            inherited += gap
+        gap, previous_generation = [], generation
+    return gap if previous_generation is None else inherited
 
 
-def _place(model: GlobalModel) -> tuple[int, bool]:
+def _version_key(model: GlobalModel) -> tuple[int, bool]:
     return model.version, model.is_tally
 
 
-def _find_start(kept: Found, study: Study, started: tuple[NodeName, float]) -> Index:
+def _find_start(stored: StoredEvidence, study: Study, started: tuple[NodeName, float]) -> Index:
     """Return the log index of the request that started the study, or 0 if this node does not have it."""
-    for _, stretch in kept.stretches:
-        for entry in stretch.entries:
-            if isinstance(found := said(entry), SignedRequest):
-                demand = read_demand(found)
-                is_start = isinstance(demand.change, StartStudy) and demand.change.study == study
-                if is_start and (demand.by, found.at) == started:
+    for _, certified in stored.segments:
+        for entry in certified.entries:
+            if isinstance(payload := decode_audited_entry(entry), SignedRequest):
+                request = decode_site_request(payload)
+                is_start = isinstance(request.change, StartStudy) and request.change.study == study
+                if is_start and (request.by, payload.at) == started:
                     return entry.index
     return 0
 
 
-def _is_decision(demand: SiteRequest, study: Study) -> bool:
-    change = demand.change
+def _is_decision(request: SiteRequest, study: Study) -> bool:
+    change = request.change
     return isinstance(change, SetApproval) and (change.study, change.digest) == (study.name, study.digest)
 
 
-def _history(roll: VoterHistory) -> dict[str, Any]:
-    changes = [_step(change.before, [change.entry, *change.then], change.proof) for change in roll.changes]
-    return {"first": _text(encode_membership(roll.first)), "changes": changes}
+def _encode_history(history: VoterHistory) -> dict[str, Any]:
+    changes = [_encode_segment(change.before, [change.entry, *change.then], change.proof) for change in history.changes]
+    return {"first": _base64(encode_membership(history.first)), "changes": changes}
 
 
-def _step(before: LogPoint, entries: Iterable[Entry | Hash], proof: QuorumCertificate) -> dict[str, Any]:
+def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: QuorumCertificate) -> dict[str, Any]:
     """Encode consecutive entries (some redacted to hashes) and the commit certificate of the last one."""
     return {
         "before": {"index": before.index, "chain": before.chain.hex()},
         "entries": [
-            {"entry": _text(msgspec.msgpack.encode(each))} if isinstance(each, Entry) else {"hash": each.hex()}
+            {"entry": _base64(msgspec.msgpack.encode(each))} if isinstance(each, Entry) else {"hash": each.hex()}
             for each in entries
         ],
-        **_proof(proof),
+        **_encode_certificate(qc),
     }
 
 
-def _proof(proof: QuorumCertificate) -> dict[str, Any]:
-    signatures = {node: _text(signature) for node, signature in proof.signatures.items()}
-    return {"claim": _text(content_of(proof.claim)), "signatures": signatures}
+def _encode_certificate(qc: QuorumCertificate) -> dict[str, Any]:
+    signatures = {node: _base64(signature) for node, signature in qc.signatures.items()}
+    return {"claim": _base64(encode_vote(qc.claim)), "signatures": signatures}
 
 
-def _text(content: bytes) -> str:
+def _base64(content: bytes) -> str:
     return base64.b64encode(content).decode()

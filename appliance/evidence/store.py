@@ -17,22 +17,22 @@ import msgspec
 
 from appliance.common.ids import StudyName, Version
 from appliance.common.model_metadata import GlobalModel
-from appliance.protocol.log_entries import Said, read_entry
-from appliance.protocol.requests import SetApproval, SignedRequest, StartStudy, read_demand
+from appliance.protocol.log_entries import EntryPayload, decode_entry_payload
+from appliance.protocol.requests import SetApproval, SignedRequest, StartStudy, decode_site_request
 from appliance.raft.hard_state import VoterHistory
 from appliance.raft.messages import Entry, Index, QuorumCertificate, Record
 from appliance.raft.ready import CertifiedEntries
-from appliance.rounds.lineage import MOST
+from appliance.rounds.lineage import MAX_ENTRIES
 from appliance.storage import wal
-from appliance.storage.files import read_if_there, set_aside, state_error, write_atomically, write_fully
+from appliance.storage.files import quarantine, read_if_exists, state_error, write_atomically, write_fully
 
-TRIM_AFTER = MOST
+TRIM_AFTER = MAX_ENTRIES
 """Number of appended frames after which the oldest versions are removed."""
 
 _log = logging.getLogger(__name__)
 
 
-class _Kept(Record, frozen=True):
+class _Frame(Record, frozen=True):
     """One frame of the file. The field names are part of the format.
 
     Attributes:
@@ -46,7 +46,7 @@ class _Kept(Record, frozen=True):
     contradiction: tuple[QuorumCertificate, QuorumCertificate] | None = None
 
 
-class Found(NamedTuple):
+class StoredEvidence(NamedTuple):
     """The contents of an evidence store, oldest first.
 
     Attributes:
@@ -55,20 +55,20 @@ class Found(NamedTuple):
             copy of its state.
     """
 
-    stretches: list[tuple[VoterHistory, CertifiedEntries]]
-    contradictions: list[tuple[QuorumCertificate, QuorumCertificate]]
+    segments: list[tuple[VoterHistory, CertifiedEntries]]
+    equivocations: list[tuple[QuorumCertificate, QuorumCertificate]]
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Kept)
+_decoder = msgspec.msgpack.Decoder(_Frame)
 
 
-def said(entry: Entry) -> Said | None:
+def decode_audited_entry(entry: Entry) -> EntryPayload | None:
     """Decode an entry's payload. Return None if it is irrelevant to the audit of a study."""
-    found = read_entry(entry.data) if entry.kind == "data" else None
-    if isinstance(found, SignedRequest):
-        return found if isinstance(read_demand(found).change, StartStudy | SetApproval) else None
-    return found if isinstance(found, GlobalModel) else None
+    payload = decode_entry_payload(entry.data) if entry.kind == "data" else None
+    if isinstance(payload, SignedRequest):
+        return payload if isinstance(decode_site_request(payload).change, StartStudy | SetApproval) else None
+    return payload if isinstance(payload, GlobalModel) else None
 
 
 class EvidenceStore:
@@ -77,115 +77,125 @@ class EvidenceStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[CertifiedEntries, VoterHistory] | tuple[QuorumCertificate, QuorumCertificate]] = (
+        self._queue: deque[tuple[CertifiedEntries, VoterHistory] | tuple[QuorumCertificate, QuorumCertificate]] = (
             deque()
         )
-        self._roll: VoterHistory | None = None
-        self._last: Index = 0
-        self._frames = 0
-        content = read_if_there(path) or b""
+        self._history: VoterHistory | None = None
+        self._last_index: Index = 0
+        self._frame_count = 0
+        content = read_if_exists(path) or b""
         end = 0
-        for kept, after in _parse(content):
-            if kept.stretch is not None:
-                self._roll, self._last = kept.roll or self._roll, kept.stretch.proof.claim.mark.index
-            self._frames, end = self._frames + 1, after
+        for frame, frame_end in _parse(content):
+            if frame.stretch is not None:
+                self._history, self._last_index = frame.roll or self._history, frame.stretch.proof.claim.mark.index
+            self._frame_count, end = self._frame_count + 1, frame_end
         if end < len(content):
-            self._mend(content, end)
-        self._trim_at = max(self._frames, TRIM_AFTER) + TRIM_AFTER
+            self._truncate_tail(content, end)
+        self._trim_at = max(self._frame_count, TRIM_AFTER) + TRIM_AFTER
 
-    def _mend(self, content: bytes, end: int) -> None:
+    def _truncate_tail(self, content: bytes, end: int) -> None:
         """Truncate the unreadable tail. Unless it is just a torn write, quarantine the whole file first."""
-        if wal.is_of_another_version(content, end) or not wal.is_torn(content, end):
-            kept = set_aside(self._path).name
-            _log.warning("%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, kept)
+        if wal.has_other_version(content, end) or not wal.is_torn(content, end):
+            quarantined = quarantine(self._path).name
+            _log.warning(
+                "%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, quarantined
+            )
         write_atomically(self._path, content[:end])
 
-    def add(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
+    def add(self, certified: CertifiedEntries, history: VoterHistory) -> None:
         """Queue committed entries for ``flush``, which stores them if they are new and concern a study."""
-        self._waiting.append((stretch, roll))
+        self._queue.append((certified, history))
 
-    def accuse(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
+    def add_equivocation(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
         """Queue two conflicting quorum certificates for ``flush``."""
-        self._waiting.append((first, second))
+        self._queue.append((first, second))
 
-    def write(self) -> None:
+    def flush(self) -> None:
         """Write the queued items in order. Raises StateError; the next call retries."""
         with self._lock:
-            while self._waiting:
-                match self._waiting[0]:
-                    case CertifiedEntries() as stretch, VoterHistory() as roll:
-                        self._write_stretch(stretch, roll)
+            while self._queue:
+                match self._queue[0]:
+                    case CertifiedEntries() as certified, VoterHistory() as history:
+                        self._write_entries(certified, history)
                     case QuorumCertificate() as first, QuorumCertificate() as second:
-                        self._append(wal.frame(_encoder.encode(_Kept(contradiction=(first, second)))))
-                self._waiting.popleft()
+                        self._append(wal.encode_frame(_encoder.encode(_Frame(contradiction=(first, second)))))
+                self._queue.popleft()
 
-    def _write_stretch(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        news = stretch.after(self._last)
-        if news is None or not any(map(said, news.entries)):
+    def _write_entries(self, certified: CertifiedEntries, history: VoterHistory) -> None:
+        new_entries = certified.after(self._last_index)
+        if new_entries is None or not any(map(decode_audited_entry, new_entries.entries)):
             return
-        self._append(wal.frame(_encoder.encode(_Kept(None if roll == self._roll else roll, news))))
-        self._roll, self._last = roll, news.proof.claim.mark.index
-        self._frames += 1
-        if self._frames >= self._trim_at:
+        self._append(
+            wal.encode_frame(_encoder.encode(_Frame(None if history == self._history else history, new_entries)))
+        )
+        self._history, self._last_index = history, new_entries.proof.claim.mark.index
+        self._frame_count += 1
+        if self._frame_count >= self._trim_at:
             self._trim()
 
     def _append(self, content: bytes) -> None:
         try:
-            handle = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                size = os.fstat(handle).st_size
+                size = os.fstat(fd).st_size
                 try:
-                    write_fully(handle, content)
+                    write_fully(fd, content)
                 except OSError:
                     with contextlib.suppress(OSError):
-                        os.ftruncate(handle, size)  # otherwise later frames would be unreadable
+                        os.ftruncate(fd, size)  # otherwise later frames would be unreadable
                     raise
             finally:
-                os.close(handle)
+                os.close(fd)
         except OSError as error:
             raise state_error("write", self._path, error) from error
 
-    def read(self) -> Found:
+    def read(self) -> StoredEvidence:
         """Return the contents of the file. Raises StateError."""
-        found = Found([], [])
-        roll: VoterHistory | None = None
-        for kept, _ in _parse(read_if_there(self._path) or b""):
-            roll = kept.roll or roll
-            if kept.contradiction is not None:
-                found.contradictions.append(kept.contradiction)
-            if kept.stretch is not None and roll is not None:
-                found.stretches.append((roll, kept.stretch))
-        return found
+        stored = StoredEvidence([], [])
+        history: VoterHistory | None = None
+        for frame, _ in _parse(read_if_exists(self._path) or b""):
+            history = frame.roll or history
+            if frame.contradiction is not None:
+                stored.equivocations.append(frame.contradiction)
+            if frame.stretch is not None and history is not None:
+                stored.segments.append((history, frame.stretch))
+        return stored
 
     def _trim(self) -> None:
         """Remove versions that are too old to be retained in their study's lineage."""
-        everything = self.read()
+        stored = self.read()
         newest: dict[StudyName, Version] = {}
-        for _, stretch in everything.stretches:
-            newest |= {model.study: model.version for model in map(said, stretch.entries) if _is_version(model)}
-        kept = [wal.frame(_encoder.encode(_Kept(contradiction=pair))) for pair in everything.contradictions]
-        former: VoterHistory | None = None
-        for roll, stretch in everything.stretches:
-            about = [each for each in map(said, stretch.entries) if each is not None]
-            if all(_is_version(each) and each.version < newest[each.study] - MOST for each in about):
+        for _, certified in stored.segments:
+            newest |= {
+                model.study: model.version
+                for model in map(decode_audited_entry, certified.entries)
+                if _is_version(model)
+            }
+        frames = [wal.encode_frame(_encoder.encode(_Frame(contradiction=pair))) for pair in stored.equivocations]
+        previous: VoterHistory | None = None
+        for history, certified in stored.segments:
+            payloads = [each for each in map(decode_audited_entry, certified.entries) if each is not None]
+            if all(_is_version(each) and each.version < newest[each.study] - MAX_ENTRIES for each in payloads):
                 continue
-            kept.append(wal.frame(_encoder.encode(_Kept(None if roll == former else roll, stretch))))
-            former = roll
-        write_atomically(self._path, kept)
-        self._frames, self._trim_at = len(kept), len(kept) + TRIM_AFTER
+            frames.append(
+                wal.encode_frame(_encoder.encode(_Frame(None if history == previous else history, certified)))
+            )
+            previous = history
+        write_atomically(self._path, frames)
+        self._frame_count, self._trim_at = len(frames), len(frames) + TRIM_AFTER
 
 
-def _is_version(found: Said | None) -> TypeGuard[GlobalModel]:
-    return isinstance(found, GlobalModel)
+def _is_version(payload: EntryPayload | None) -> TypeGuard[GlobalModel]:
+    return isinstance(payload, GlobalModel)
 
 
-def _parse(content: bytes) -> Iterator[tuple[_Kept, int]]:
+def _parse(content: bytes) -> Iterator[tuple[_Frame, int]]:
     """Yield each frame and its end offset, stopping at the first unreadable frame."""
-    payload, end = wal.parse(content, 0)
+    payload, end = wal.decode_frame(content, 0)
     while payload is not None:
         try:
-            kept = _decoder.decode(payload)
+            frame = _decoder.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             return
-        yield kept, end
-        payload, end = wal.parse(content, end)
+        yield frame, end
+        payload, end = wal.decode_frame(content, end)

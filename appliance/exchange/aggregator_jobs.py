@@ -9,27 +9,27 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from appliance.aggregation.column_statistics import ColumnSums, with_pooled
-from appliance.aggregation.compression import check
+from appliance.aggregation.column_statistics import ColumnSums, with_statistics
+from appliance.aggregation.compression import parse_encoded
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import Weights, in_memory
-from appliance.aggregation.serialization import network_in, parse_model, serialise_model
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
+from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
 from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples
-from appliance.common.buffers import Content, encode_parts
+from appliance.common.buffers import BytesLike, encode_parts
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round, Term
-from appliance.common.model_metadata import MOST_SAMPLES, Encoding, ModelLayout, RoundKind
+from appliance.common.model_metadata import MAX_SAMPLES, Encoding, ModelLayout, RoundKind
 from appliance.common.random import RandomBytes
 from appliance.common.settings import Aggregation
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.crypto.envelope.header import EnvelopeKind, parse_header
 from appliance.crypto.envelope.keys import PrivateKey, RecipientKey, Suite, load_recipient, public_der
 from appliance.crypto.envelope.padding import padded_length, unpad
-from appliance.crypto.envelope.seal import content_key_of, open_content, seal_parts, seal_under_key
+from appliance.crypto.envelope.seal import open_content, seal_parts, seal_under_key, unwrap_content_key
 from appliance.exchange.interfaces import KeyPool
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.exchange.sealed.blind_tokens import Token, TokenIssuer
 from appliance.exchange.sealed.sealed_update import SealedUpdate
 from appliance.protocol.messages import (
@@ -46,17 +46,17 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import UnmaskShares
 from appliance.rounds.aggregator_state import AggregationResult
 from appliance.storage.checksummed import Absent
-from appliance.storage.files import open_folder
+from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore
 
 ROUND_KEY_BYTES = 32
 
-ForAnExchange = OpenedUpdate | UnmaskShares
+ExchangeInput = UpdateDecrypted | UnmaskShares
 """The contents of an envelope that are handled by an exchange protocol, as opposed to model requests."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Opened:
+class _DecryptedUpdate:
     """A decrypted update whose receipt has not been sent yet.
 
     Attributes:
@@ -67,8 +67,8 @@ class _Opened:
     update_id: bytes
     samples: int
     reply_to: RecipientKey
-    kept: tuple[SealedUpdate, Weights] | None
-    counts: Counts | ColumnSums
+    stored: tuple[SealedUpdate, Weights] | None
+    statistics: Counts | ColumnSums
 
 
 class AggregatorJobs:
@@ -84,55 +84,55 @@ class AggregatorJobs:
         keys: KeyPool,
         random: RandomBytes,
         *,
-        folder: Path,
+        directory: Path,
         suite: Suite = "rsa",
     ) -> None:
         """``directory`` holds the updates of the current round, and is created if necessary."""
         self._models = models
         self._keys = keys
         self._random = random
-        self._most_samples = MOST_SAMPLES
-        self._folder = folder
-        open_folder(folder)
+        self._max_samples = MAX_SAMPLES
+        self._directory = directory
+        prepare_directory(directory)
         self._suite = suite
         self._handles = itertools.count(1)
         self._term: Term = 0
         self._round: Round = 0
         self._private_key: PrivateKey | None = None
         self._round_key = random(ROUND_KEY_BYTES)
-        self._mint: TokenIssuer | None = None
+        self._token_issuer: TokenIssuer | None = None
         self._strategy: Strategy | None = None
         self._encoding: Encoding = "float32"
         self._base_weights: Weights = {}
-        self._opened: dict[int, _Opened] = {}
-        self._counted: list[SealedUpdate] = []
+        self._decrypted: dict[int, _DecryptedUpdate] = {}
+        self._added_updates: list[SealedUpdate] = []
         self._layout: ModelLayout = ()
         self._kind: RoundKind = "train"
         self._base: Digest = ""
-        self._no_counts: Counts | ColumnSums = Counts.none(0)
-        self._told: list[Counts | ColumnSums] = []
+        self._empty_statistics: Counts | ColumnSums = Counts.none(0)
+        self._site_statistics: list[Counts | ColumnSums] = []
 
-    def begin(self, term: Term) -> tuple[bytes, bytes]:
+    def begin_term(self, term: Term) -> tuple[bytes, bytes]:
         """Acquire a fresh key pair for a term. Return its id and the encoded public key."""
         self._term = term
-        self._private_key = self._keys.take()
+        self._private_key = self._keys.acquire_long_key()
         recipient = self._private_key.recipient
         return recipient.id, recipient.encoding
 
-    def end(self) -> None:
+    def end_term(self) -> None:
         """Discard the term's keys and updates."""
         self._private_key = None
-        for opened in self._opened.values():
-            _close(opened)
-        self._opened.clear()
+        for decrypted in self._decrypted.values():
+            _close_update(decrypted)
+        self._decrypted.clear()
         self._drop_updates()
         self._round = 0
-        self._mint = None
+        self._token_issuer = None
         self._base_weights = {}
         self._round_key = self._random(ROUND_KEY_BYTES)
 
     def start_round(
-        self, round_: Round, base: Digest, study: Study, first: FirstModel, *, kind: RoundKind = "train"
+        self, round_: Round, base: Digest, study: Study, initial_model: InitialModel, *, kind: RoundKind = "train"
     ) -> bytes:
         """Start a round with a fresh round key and token key, and return the public token key.
 
@@ -145,17 +145,17 @@ class AggregatorJobs:
         self._round = round_
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
-        counts = Counts.none(first.classes, first.metrics)
-        self._no_counts = ColumnSums.none(first.columns) if kind == "describe" else counts
-        self._most_samples = study.aggregation.most_samples
-        self._kind, self._base, trains = kind, base, kind == "train"
-        layout = self._layout = self._layout_of(base) if trains else ()
-        encoding = self._encoding = study.delivery.compression if trains else "float32"
-        base_arrays = functools.cache(lambda: parse_model(self._read(base), layout))
-        self._base_weights = {} if encoding == "float32" else in_memory(base_arrays())
-        self._strategy = strategy_for(study.aggregation if trains else Aggregation(), layout, base_arrays)
-        token_key = self._keys.take_token_key()
-        self._mint = TokenIssuer(token_key, self._random)
+        counts = Counts.none(initial_model.classes, initial_model.metrics)
+        self._empty_statistics = ColumnSums.zeros(initial_model.columns) if kind == "describe" else counts
+        self._max_samples = study.aggregation.most_samples
+        self._kind, self._base, is_training = kind, base, kind == "train"
+        layout = self._layout = self._read_layout(base) if is_training else ()
+        encoding = self._encoding = study.delivery.compression if is_training else "float32"
+        base_arrays = functools.cache(lambda: parse_model(self._read_model(base), layout))
+        self._base_weights = {} if encoding == "float32" else flatten_arrays(base_arrays())
+        self._strategy = create_strategy(study.aggregation if is_training else Aggregation(), layout, base_arrays)
+        token_key = self._keys.acquire_token_key()
+        self._token_issuer = TokenIssuer(token_key, self._random)
         return public_der(token_key)
 
     def sign_token(self, member: NodeName, blinded: bytes) -> TokenReply:
@@ -164,11 +164,11 @@ class AggregatorJobs:
         Raises:
             RemoteError: the member already has a different token, or the blinded message is invalid.
         """
-        if self._mint is None:
+        if self._token_issuer is None:
             raise RemoteError("token: no round is open")
-        return TokenReply(self._term, self._round, self._mint.sign(member, blinded))
+        return TokenReply(self._term, self._round, self._token_issuer.sign(member, blinded))
 
-    def open(self, envelope: Content) -> ForAnExchange | ModelRequest:
+    def decrypt(self, envelope: BytesLike) -> ExchangeInput | ModelRequest:
         """Decrypt and decode an envelope that is sealed to the term's key.
 
         Raises:
@@ -178,7 +178,7 @@ class AggregatorJobs:
         if self._private_key is None:
             raise RemoteError("it is sealed to a key that has been discarded")
         header = parse_header(envelope)
-        content_key = content_key_of(header, self._private_key)
+        content_key = unwrap_content_key(header, self._private_key)
         payload = open_content(envelope, content_key, header)
         message = decode_to_leader(unpad(payload))
         if isinstance(message, ModelRequest) and len(payload) != padded_length(0):
@@ -188,86 +188,86 @@ class AggregatorJobs:
         reply_to = load_recipient(message.reply_key, self._suite, message.reply_secret)
         if isinstance(message, ModelRequest):
             return message
-        keep = functools.partial(SealedUpdate, self._folder, envelope, content_key, header)
-        return self._check(message, reply_to, payload, keep)
+        store = functools.partial(SealedUpdate, self._directory, envelope, content_key, header)
+        return self._validate_update(message, reply_to, payload, store)
 
-    def _check(
-        self, update: Update, reply_to: RecipientKey, payload: bytes, keep: Callable[[], SealedUpdate]
-    ) -> OpenedUpdate:
+    def _validate_update(
+        self, update: Update, reply_to: RecipientKey, payload: bytes, store: Callable[[], SealedUpdate]
+    ) -> UpdateDecrypted:
         handle = next(self._handles)
-        kept, counts, refusal, token = None, self._no_counts, "", b""
+        stored, statistics, rejection, token = None, self._empty_statistics, "", b""
         try:
-            token = self._check_token(update)
-            counts = self._no_counts.parsed(update.counts)
-            check_samples(update.samples, self._most_samples)
+            token = self._verify_token(update)
+            statistics = self._empty_statistics.parsed(update.counts)
+            check_samples(update.samples, self._max_samples)
             if update.encoding != self._encoding:
                 raise RemoteError(f"it is encoded as {update.encoding}, but this round uses {self._encoding}")
-            encoded = check(update.weights, self._layout, self._encoding)
-            sealed = keep()
-            kept = sealed, sealed.weights(encoded, payload, self._base_weights)
+            encoded = parse_encoded(update.weights, self._layout, self._encoding)
+            sealed = store()
+            stored = sealed, sealed.weights(encoded, payload, self._base_weights)
         except RemoteError as error:
-            refusal = error.reason
-        self._opened[handle] = _Opened(update.update_id, update.samples, reply_to, kept, counts)
-        return OpenedUpdate(handle, update.update_id, token, update.round, update.base, update.samples, refusal)
+            rejection = error.reason
+        self._decrypted[handle] = _DecryptedUpdate(update.update_id, update.samples, reply_to, stored, statistics)
+        return UpdateDecrypted(handle, update.update_id, token, update.round, update.base, update.samples, rejection)
 
     def _drop_updates(self) -> None:
         self._strategy = None
-        self._told.clear()
-        for sealed in self._counted:
+        self._site_statistics.clear()
+        for sealed in self._added_updates:
             sealed.close()
-        self._counted.clear()
+        self._added_updates.clear()
 
-    def _check_token(self, update: Update) -> bytes:
-        if self._mint is None:
+    def _verify_token(self, update: Update) -> bytes:
+        if self._token_issuer is None:
             raise RemoteError("token: no round is open")
-        return self._mint.check(Token(update.nonce, update.token))
+        return self._token_issuer.verify(Token(update.nonce, update.token))
 
-    def count(self, handle: int) -> None:
+    def add_update(self, handle: int) -> None:
         """Add a decrypted update to the round. After a failure here, the round can no longer be aggregated.
 
         Raises:
             ApplianceError: the update was decrypted in a term that has ended, or the round has already failed.
         """
         strategy, self._strategy = self._strategy, None
-        opened = self._opened.get(handle)
-        if opened is None or opened.kept is None:
+        decrypted = self._decrypted.get(handle)
+        if decrypted is None or decrypted.stored is None:
             raise ApplianceError("an accepted update is no longer available")
         if strategy is None:
             raise ApplianceError("the round could not start, or an earlier update could not be added")
-        sealed, weights = opened.kept
-        self._opened[handle] = replace(opened, kept=None)
-        self._counted.append(sealed)
-        strategy.add(weights, opened.samples)
-        self._told.append(opened.counts)
+        sealed, weights = decrypted.stored
+        self._decrypted[handle] = replace(decrypted, stored=None)
+        self._added_updates.append(sealed)
+        strategy.add(weights, decrypted.samples)
+        self._site_statistics.append(decrypted.statistics)
         self._strategy = strategy
 
-    def answer(self, handle: int, *, accepted: bool, reason: str) -> EnvelopeMessage | None:
+    def seal_receipt(self, handle: int, *, accepted: bool, reason: str) -> EnvelopeMessage | None:
         """Return the encrypted receipt for a decrypted update, and release its handle."""
-        opened = self._opened.pop(handle, None)
-        if opened is None:
+        decrypted = self._decrypted.pop(handle, None)
+        if decrypted is None:
             return None
-        _close(opened)
-        receipt = Receipt(opened.update_id, accepted, reason, self._round_key)
-        return _reply(receipt, opened.reply_to, self._term, self._round)
+        _close_update(decrypted)
+        receipt = Receipt(decrypted.update_id, accepted, reason, self._round_key)
+        return _seal_reply(receipt, decrypted.reply_to, self._term, self._round)
 
-    def serve(self, request: ModelRequest) -> EnvelopeMessage | None:
+    def serve_model(self, request: ModelRequest) -> EnvelopeMessage | None:
         """Encrypt the requested model to the participant's reply key. Return None if it is not stored here."""
         reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
         return self._seal_model(request.digest, reply_to, self._term, self._round)
 
-    def supply(self, wanted: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
+    def serve_model_directly(self, request: DirectModelRequest, term: Term) -> EnvelopeMessage | None:
         """Encrypt a model for a leader that lacks it. Return None if it is not stored here. May run on any thread.
 
         Raises:
             RemoteError: the request's key does not use the cluster's suite.
         """
-        return self._seal_model(wanted.digest, load_recipient(wanted.public_key, self._suite), term, 0)
+        return self._seal_model(request.digest, load_recipient(request.public_key, self._suite), term, 0)
 
     def _seal_model(self, digest: Digest, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage | None:
         content = self._models.get(digest)
         if isinstance(content, Absent):
             return None
-        return _reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
+        return _seal_reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
 
     def aggregate(self) -> AggregationResult:
         """Aggregate the round's updates, store the result, and compute the base model's metrics. Call once per round.
@@ -280,40 +280,48 @@ class AggregatorJobs:
         if strategy is None:
             raise ApplianceError("the round could not start, or an accepted update could not be added")
         try:
-            if isinstance(self._no_counts, ColumnSums):
-                sums = sum((told for told in self._told if isinstance(told, ColumnSums)), start=self._no_counts)
-                return AggregationResult(self._models.put(with_pooled(self._read(self._base), sums.pooled())))
-            judged = sum((told for told in self._told if isinstance(told, Counts)), start=self._no_counts).metrics()
+            if isinstance(self._empty_statistics, ColumnSums):
+                sums = sum(
+                    (statistics for statistics in self._site_statistics if isinstance(statistics, ColumnSums)),
+                    start=self._empty_statistics,
+                )
+                return AggregationResult(
+                    self._models.put(with_statistics(self._read_model(self._base), sums.pooled_statistics()))
+                )
+            metrics = sum(
+                (statistics for statistics in self._site_statistics if isinstance(statistics, Counts)),
+                start=self._empty_statistics,
+            ).metrics()
             if self._kind == "judge":
-                return AggregationResult(self._base, judged)
-            return AggregationResult(self._models.put(serialise_model(strategy.result(), self._layout)), judged)
+                return AggregationResult(self._base, metrics)
+            return AggregationResult(self._models.put(serialize_model(strategy.result(), self._layout)), metrics)
         finally:
             self._drop_updates()
 
     def seal_proposed(self, digest: Digest) -> bytes:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""
-        return seal_under_key(self._read(digest), self._round_key, term=self._term, round=self._round)
+        return seal_under_key(self._read_model(digest), self._round_key, term=self._term, round=self._round)
 
-    def bring_back(self, digest: Digest) -> AggregationResult:
+    def restore_model(self, digest: Digest) -> AggregationResult:
         """Verify that an earlier model is intact, and store it durably for a rollback."""
-        return AggregationResult(self._models.put(self._read(digest)))
+        return AggregationResult(self._models.put(self._read_model(digest)))
 
-    def _layout_of(self, base: Digest) -> ModelLayout:
+    def _read_layout(self, base: Digest) -> ModelLayout:
         try:
-            return network_in(self._models.view(base))
+            return read_network_layout(self._models.view(base))
         except ApplianceError:
-            self._read(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
+            self._read_model(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
             raise
 
-    def _read(self, digest: Digest) -> bytes:
-        return self._models.need(digest, "a model of this round")
+    def _read_model(self, digest: Digest) -> bytes:
+        return self._models.require(digest, "a model of this round")
 
 
-def _close(opened: _Opened) -> None:
-    if opened.kept is not None:
-        opened.kept[0].close()
+def _close_update(decrypted: _DecryptedUpdate) -> None:
+    if decrypted.stored is not None:
+        decrypted.stored[0].close()
 
 
-def _reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:
+def _seal_reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:
     envelope = seal_parts(encode_parts(message), recipient, kind=EnvelopeKind.TO_PARTICIPANT, term=term, round=round_)
     return EnvelopeMessage(memoryview(envelope))

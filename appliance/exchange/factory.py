@@ -10,11 +10,11 @@ from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
 
-def gathering_for(agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
+def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollector:
     """Create the aggregator's collector for one round."""
-    return SecAggCollector(agenda, chair) if agenda.is_summed else SealedCollector(agenda, chair)
+    return SecAggCollector(plan, context) if plan.uses_secagg else SealedCollector(plan, context)
 
 
-def givings(transfer: TransferTimeEstimate) -> dict[ExchangeName, UpdateSubmitter]:
+def create_submitters(transfer: TransferTimeEstimate) -> dict[ExchangeName, UpdateSubmitter]:
     """Create a participant's submitters, keyed by exchange name."""
     return {"sealed": SealedSubmitter(transfer), "sum": SecAggSubmitter()}

@@ -7,21 +7,28 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from appliance.aggregation.column_statistics import columns_to_tell
+from appliance.aggregation.column_statistics import columns_to_report
 from appliance.aggregation.counts import Counts
-from appliance.common.buffers import Content, encode_parts
+from appliance.common.buffers import BytesLike, encode_parts
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Round, Term, digest_of
+from appliance.common.ids import Digest, Round, Term, compute_digest
 from appliance.common.model_metadata import Encoding
 from appliance.common.random import RandomBytes
-from appliance.common.study import FirstModel
+from appliance.common.study import InitialModel
 from appliance.crypto.envelope.header import EnvelopeKind
-from appliance.crypto.envelope.keys import PrivateKey, RecipientKey, Suite, key_id_of, load_public, load_recipient
+from appliance.crypto.envelope.keys import (
+    PrivateKey,
+    RecipientKey,
+    Suite,
+    load_recipient,
+    load_rsa_public_key,
+    public_key_id,
+)
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import open_envelope, open_under_key, seal_parts
 from appliance.exchange.interfaces import KeyPool, SiteTrainer
 from appliance.exchange.sealed.actions import ReceiptReceived
-from appliance.exchange.sealed.blind_tokens import Token, Wallet
+from appliance.exchange.sealed.blind_tokens import Token, TokenClient
 from appliance.exchange.sealed.update_encoder import UpdateEncoder
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -41,7 +48,7 @@ from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 
-REPLY_KEYS_HELD = 32
+MAX_REPLY_KEYS = 32
 
 log = logging.getLogger(__name__)
 
@@ -77,15 +84,15 @@ class ReplyKeys:
     def __contains__(self, key_id: object) -> bool:
         return key_id in self._keys
 
-    def hold(self, private_key: PrivateKey, leader_key_id: bytes) -> RecipientKey:
+    def add(self, private_key: PrivateKey, leader_key_id: bytes) -> RecipientKey:
         """Store a key until its reply arrives, and return its public key. Evicts the oldest key when full."""
         with self._lock:
             self._keys[private_key.recipient.id] = ReplyKey(private_key, leader_key_id)
-            if len(self._keys) > REPLY_KEYS_HELD:
+            if len(self._keys) > MAX_REPLY_KEYS:
                 self._keys.popitem(last=False)
         return private_key.recipient
 
-    def use(self, key_id: bytes) -> ReplyKey | None:
+    def pop(self, key_id: bytes) -> ReplyKey | None:
         """Remove and return a key, or return None if it is unknown."""
         with self._lock:
             return self._keys.pop(key_id, None)
@@ -108,25 +115,25 @@ class ParticipantJobs:
         keys: KeyPool,
         random: RandomBytes,
         *,
-        judgements: EvaluationStore,
+        evaluations: EvaluationStore,
         encoder: UpdateEncoder,
-        wallet: Wallet,
+        wallet: TokenClient,
         suite: Suite = "rsa",
     ) -> None:
         self._trainer = trainer
         self._models = models
         self._updates = updates
-        self.judgements = judgements
+        self.evaluations = evaluations
         self._encoder = encoder
         self._keys = keys
         self._random = random
         self._wallet = wallet
         self._suite = suite
         self._token: tuple[bytes, Token] | None = None
-        self._keeping = threading.Lock()
+        self._update_lock = threading.Lock()
         self.reply_keys = ReplyKeys()
         self.assignment: Assignment | None = None
-        self._assigned: list[Assignment] = []
+        self._outstanding: list[Assignment] = []
         self._finished: tuple[Assignment, int] | None = None
         self.latest: tuple[Assignment, int] | None = None
 
@@ -135,7 +142,7 @@ class ParticipantJobs:
     def assign(self, order: WorkOrder) -> Assignment:
         """Create the trainer's next assignment. ``stop`` and ``pause`` do not affect creating an initial model."""
         assignment = Assignment(order)
-        self._assigned = [*(each for each in self._assigned if not each.is_over), assignment]
+        self._outstanding = [*(earlier for earlier in self._outstanding if not earlier.is_done), assignment]
         if order.kind != "first":
             self.assignment = assignment
         return assignment
@@ -143,24 +150,24 @@ class ParticipantJobs:
     def stop(self) -> None:
         """Abort the current training, because its round is over."""
         if self.assignment is not None:
-            self.assignment.end("stop")
+            self.assignment.cancel("stop")
 
     def pause(self) -> None:
         """Interrupt the current training at a checkpoint, from which it can resume."""
         if self.assignment is not None:
-            self.assignment.end("pause")
+            self.assignment.cancel("pause")
 
-    def give_up(self) -> None:
+    def pause_all(self) -> None:
         """Interrupt all outstanding assignments, because they cannot be run. Training can resume later."""
-        for assignment in self._assigned:
-            assignment.end("pause")
+        for assignment in self._outstanding:
+            assignment.cancel("pause")
 
     @property
     def progress(self) -> float:
         """The completed fraction of the current training, from 0 to 1."""
-        return 0.0 if self.assignment is None else self.assignment.share
+        return 0.0 if self.assignment is None else self.assignment.fraction_done
 
-    def show(self) -> None:
+    def publish_latest(self) -> None:
         """Set ``latest`` to the finished training. Any earlier, ``status`` would list it as both done and running."""
         self.latest = self._finished
 
@@ -175,67 +182,72 @@ class ParticipantJobs:
         order = assignment.order
         assert order.base is not None  # noqa: S101 - a round has a base
         try:
-            done = self._trainer.do(assignment)
+            result = self._trainer.run(assignment)
         except OperatorError:
             self._models.get(order.base)  # deletes the base model if it is corrupt, so that it is fetched again
             raise
-        if done is None:
+        if result is None:
             return None
-        what = order.study.name, order.round, order.base, done.samples, done.counts, done.epsilon
-        update = PendingUpdate(self._random(16), *what)
-        with self._keeping:
-            self._updates.keep(update, done.digest)
-        self._note_quality(order, *filter(None, (done.counts, done.kept)))
+        fields = order.study.name, order.round, order.base, result.samples, result.counts, result.epsilon
+        update = PendingUpdate(self._random(16), *fields)
+        with self._update_lock:
+            self._updates.save(update, result.digest)
+        self._record_evaluation(order, *filter(None, (result.counts, result.kept)))
         if order.kind == "train":
-            self._finished = assignment, done.samples
-        return finished(update)
+            self._finished = assignment, result.samples
+        return summarize_update(update)
 
-    def _note_quality(self, order: WorkOrder, *counts: bytes) -> None:
+    def _record_evaluation(self, order: WorkOrder, *counts: bytes) -> None:
         if order.base is None or order.kind == "describe":
             return
-        none = Counts.none(order.classes, order.metrics)
-        metrics = sum(map(none.parsed, counts), start=none).metrics()
+        empty = Counts.none(order.classes, order.metrics)
+        metrics = sum(map(empty.parsed, counts), start=empty).metrics()
         if metrics is not None:
-            self.judgements.add(order.study.name, order.base, metrics)
+            self.evaluations.add(order.study.name, order.base, metrics)
         if order.kind == "judge":
             with contextlib.suppress(StateError):  # not worth evaluating again; essential writes report disk errors
-                self.judgements.keep()
+                self.evaluations.save()
 
-    def make_first_model(self, assignment: Assignment) -> FirstModel:
+    def create_initial_model(self, assignment: Assignment) -> InitialModel:
         """Have the trainer create a study's initial model, and store it durably.
 
         Raises:
             ApplianceError: this site cannot create it at the moment.
         """
-        done = self._trainer.do(assignment)
-        if done is None:
+        result = self._trainer.run(assignment)
+        if result is None:
             raise OperatorError("this site's trainer is not running; start it, and try again")
         weights = self._updates.weights
-        content = weights.need(done.digest, "the initial model")
+        content = weights.require(result.digest, "the initial model")
         digest = self._models.put(content)
-        weights.doom({digest})
-        weights.sweep()
-        return FirstModel(digest, done.task, done.classes, columns_to_tell(content), len(content), done.metrics)
+        weights.mark_for_deletion({digest})
+        weights.delete_marked()
+        return InitialModel(
+            digest, result.task, result.classes, columns_to_report(content), len(content), result.metrics
+        )
 
-    def forget(self, update_id: bytes, key_id: bytes) -> None:
+    def discard_update(self, update_id: bytes, key_id: bytes) -> None:
         """Delete the pending update after its round is committed, unless a newer update has replaced it.
 
         ``key_id`` is the aggregator key under which the committed updates were sealed. The residual is committed first,
         so that after a crash the update is still there and both steps are repeated.
         """
-        self._encoder.settle(update_id, key_id)
-        with self._keeping:
+        self._encoder.commit_residual(update_id, key_id)
+        with self._update_lock:
             record = self._updates.get()
             if not isinstance(record, Absent) and record.update_id == update_id:
-                self._updates.drop()
+                self._updates.clear()
 
-    def ask_token(self, term: Term, round_: Round, token_key: bytes) -> TokenRequest:
+    def build_token_request(self, term: Term, round_: Round, token_key: bytes) -> TokenRequest:
         """Build this node's blinded token request for a round. Raises RemoteError if the token key is invalid."""
-        return TokenRequest(term, round_, self._wallet.ask(load_public(token_key), key_id_of(token_key)))
+        return TokenRequest(term, round_, self._wallet.blind(load_rsa_public_key(token_key), public_key_id(token_key)))
 
-    def take_token(self, token_key: bytes, signature: bytes) -> None:
+    def finalize_token(self, token_key: bytes, signature: bytes) -> None:
         """Unblind and remember the signed token. Raises RemoteError if the signature is invalid."""
-        self._token = token_key, self._wallet.take(load_public(token_key), key_id_of(token_key), signature)
+        self._token = (
+            token_key,
+            self._wallet.finalize(load_rsa_public_key(token_key), public_key_id(token_key), signature),
+        )
 
     def seal_update(
         self, update_id: bytes, announcement: LeaderKeyAnnouncement, token_key: bytes, encoding: Encoding
@@ -255,7 +267,7 @@ class ParticipantJobs:
         if record.update_id != update_id or token is None or token[0] != token_key:
             return None
         weights = self._encoder.encode(record, encoding, announcement)
-        reply_to = self.reply_keys.hold(self._keys.take_reply_key(), announcement.key_id)
+        reply_to = self.reply_keys.add(self._keys.acquire_reply_key(), announcement.key_id)
         update = Update(
             update_id=record.update_id,
             nonce=token[1].nonce,
@@ -272,41 +284,43 @@ class ParticipantJobs:
         content = pad(padded_length(len(weights) + len(record.counts)), *encode_parts(update))
         return self._seal(content, announcement, record.round)
 
-    def seal_request(self, digest: Digest, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
+    def seal_model_request(self, digest: Digest, announcement: LeaderKeyAnnouncement) -> EnvelopeMessage:
         """Seal a model request to the aggregator."""
-        reply_to = self.reply_keys.hold(self._keys.take_reply_key(), announcement.key_id)
+        reply_to = self.reply_keys.add(self._keys.acquire_reply_key(), announcement.key_id)
         request = ModelRequest(digest, reply_to.encoding, reply_to.secret)
         return self._seal(pad(padded_length(0), encode(request)), announcement, 0)
 
-    def want_model(self, digest: Digest) -> DirectModelRequest:
+    def build_direct_model_request(self, digest: Digest) -> DirectModelRequest:
         """Build an unsealed model request, for use when no aggregator key is available.
 
         The reply key is a long key, because an unsealed request cannot carry a reply secret.
         """
-        return DirectModelRequest(digest, self.reply_keys.hold(self._keys.take(), b"").encoding)
+        return DirectModelRequest(digest, self.reply_keys.add(self._keys.acquire_long_key(), b"").encoding)
 
-    def _seal(self, content: Sequence[Content], announcement: LeaderKeyAnnouncement, round_: Round) -> EnvelopeMessage:
+    def _seal(
+        self, content: Sequence[BytesLike], announcement: LeaderKeyAnnouncement, round_: Round
+    ) -> EnvelopeMessage:
         recipient = load_recipient(announcement.public_key, self._suite)
         envelope = seal_parts(content, recipient, kind=EnvelopeKind.TO_LEADER, term=announcement.term, round=round_)
         return EnvelopeMessage(memoryview(envelope))
 
-    def open_answer(self, envelope: Content, key_id: bytes) -> OpenedReceipt | Digest:
+    def open_reply(self, envelope: BytesLike, key_id: bytes) -> OpenedReceipt | Digest:
         """Decrypt a reply. Return the receipt, or store the model durably and return its digest.
 
         Raises:
             RemoteError: decryption fails, or the model does not match its digest.
         """
-        reply_key = self.reply_keys.use(key_id)
+        reply_key = self.reply_keys.pop(key_id)
         if reply_key is None:
             raise RemoteError("it is sealed to a reply key that has already been used")
         message = decode_to_participant(open_envelope(envelope, reply_key.private_key))
         if isinstance(message, ModelReply):
             return self._store(message.weights, message.digest)
         if message.accepted:
-            self._encoder.accepted(message.update_id, reply_key.leader_key_id)
+            self._encoder.stage_residual(message.update_id, reply_key.leader_key_id)
         return OpenedReceipt(message, reply_key.leader_key_id)
 
-    def store_proposed(self, body: Content, round_key: bytes, digest: Digest) -> Digest:
+    def store_proposed(self, body: BytesLike, round_key: bytes, digest: Digest) -> Digest:
         """Store a proposed model durably, decrypting it first if a round key is given.
 
         Raises:
@@ -315,11 +329,11 @@ class ParticipantJobs:
         return self._store(open_under_key(body, round_key) if round_key else memoryview(body), digest)
 
     def _store(self, content: bytes | memoryview, digest: Digest) -> Digest:
-        if digest_of(content) != digest:
+        if compute_digest(content) != digest:
             raise RemoteError("the model does not match its digest")
         return self._models.put(content)
 
 
-def finished(update: PendingUpdate) -> FinishedUpdate:
+def summarize_update(update: PendingUpdate) -> FinishedUpdate:
     """Summarize a pending update for the participant's state machine."""
     return FinishedUpdate(update.update_id, update.study, update.round, update.base, update.epsilon)

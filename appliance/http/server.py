@@ -13,11 +13,11 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from appliance.common.errors import OperatorError
-from appliance.http.unix import address
+from appliance.http.unix import short_socket_path
 
-MOST_CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 """Per listener. Browsers and Prometheus reconnect automatically after an eviction."""
-IDLE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 BODY_LIMIT = 4096
 _BACKLOG = 64
 
@@ -35,25 +35,25 @@ _server_log.addFilter(_is_not_shutdown_race)
 def tcp_listener(key: str, host: str, port: int) -> socket.socket:
     """Return a listening TCP socket. Raises OperatorError, which names the configuration key ``key``."""
     try:
-        family, _, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        return socket.create_server(place, family=family, backlog=_BACKLOG)
+        family, _, _, _, sockaddr = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        return socket.create_server(sockaddr, family=family, backlog=_BACKLOG)
     except OSError as error:
-        number = error.errno or 0  # negative if the name can't be resolved
-        reason = os.strerror(number) if number > 0 else error.strerror or str(error)
+        code = error.errno or 0  # negative if the name can't be resolved
+        reason = os.strerror(code) if code > 0 else error.strerror or str(error)
         raise OperatorError(
             f"{key}: can't listen on {host}:{port} ({reason}); stop what uses it or choose another port"
         ) from None
 
 
 @contextlib.contextmanager
-def unix_listener(place: Path) -> Iterator[socket.socket]:
+def unix_listener(socket_path: Path) -> Iterator[socket.socket]:
     """Yield a listening Unix socket that is accessible to its owner and group.
 
     The caller holds the lock on the node's state, so an existing socket file is stale and is replaced.
     """
     listener = socket.socket(socket.AF_UNIX)
     try:
-        with address(place) as path:
+        with short_socket_path(socket_path) as path:
             _remove(path)
             listener.bind(path)
             os.chmod(path, 0o660)
@@ -72,12 +72,12 @@ def _remove(path: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def served(
+async def serve_routes(
     listener: socket.socket,
     routes: Iterable[web.AbstractRouteDef],
     *middlewares: Middleware,
-    largest: int = BODY_LIMIT,
-    may_wait: bool = False,
+    max_body_bytes: int = BODY_LIMIT,
+    long_polling: bool = False,
 ) -> AsyncIterator[None]:
     """Serve the routes on a listener for the duration of the context, then close the listener.
 
@@ -85,32 +85,32 @@ async def served(
         max_body_bytes: the maximum size of a request body that is read into memory.
         long_polling: whether handlers may block for long. If so, a handler is cancelled when its client disconnects.
     """
-    application = web.Application(client_max_size=largest, middlewares=middlewares)
+    application = web.Application(client_max_size=max_body_bytes, middlewares=middlewares)
     application.add_routes(routes)
     runner = web.AppRunner(
         application,
         access_log=None,
         logger=_server_log,
-        shutdown_timeout=0.01 if may_wait else 1.0,  # aiohttp treats 0 as no timeout
-        keepalive_timeout=IDLE_S,
-        handler_cancellation=may_wait,
+        shutdown_timeout=0.01 if long_polling else 1.0,  # aiohttp treats 0 as no timeout
+        keepalive_timeout=IDLE_TIMEOUT_S,
+        handler_cancellation=long_polling,
     )
     await runner.setup()
     server = cast(web.Server, runner.server)
 
-    def make_room() -> asyncio.BaseProtocol:
+    def evict_and_accept() -> asyncio.BaseProtocol:
         connections = server.connections
-        for oldest in connections[: max(0, len(connections) + 1 - MOST_CONNECTIONS)]:
+        for oldest in connections[: max(0, len(connections) + 1 - MAX_CONNECTIONS)]:
             if oldest.transport is not None:
                 oldest.transport.abort()
         return server()
 
-    accepting = await asyncio.get_running_loop().create_server(make_room, sock=listener, backlog=_BACKLOG)
+    acceptor = await asyncio.get_running_loop().create_server(evict_and_accept, sock=listener, backlog=_BACKLOG)
     try:
         yield
     finally:
         # A connection that asyncio accepts just as its server closes would stay open (CPython issue 109564).
         asyncio.get_running_loop().remove_reader(listener)
         await asyncio.sleep(0)
-        accepting.close()
+        acceptor.close()
         await runner.cleanup()

@@ -9,16 +9,16 @@ from pathlib import Path
 
 
 @contextlib.contextmanager
-def address(path: Path) -> Iterator[str]:
+def short_socket_path(path: Path) -> Iterator[str]:
     """Yield a short alias of the socket's path, via ``/proc/self/fd``.
 
     Raises OSError if the socket's directory is missing or inaccessible.
     """
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    dir_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
+        yield f"/proc/self/fd/{dir_fd}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(dir_fd)
 
 
 class UnixConnection(http.client.HTTPConnection):
@@ -32,5 +32,5 @@ class UnixConnection(http.client.HTTPConnection):
         """Connect to the socket. Raises OSError."""
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
-        with address(self._path) as path:
+        with short_socket_path(self._path) as path:
             self.sock.connect(path)

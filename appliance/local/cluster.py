@@ -19,11 +19,11 @@ from appliance.config.config import Config, load
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status
 
-FIRST_PORT, LAST_PORT, STEP = 17_000, 32_000, 100
+FIRST_PORT, LAST_PORT, PORT_STEP = 17_000, 32_000, 100
 PORTS_PER_NODE = 10
 
 
-def free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
+def find_free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
     """Return a base port for which the ports of all nodes are free.
 
     The choice is random to avoid collisions: until the nodes bind them, the ports look free to other processes too.
@@ -31,18 +31,18 @@ def free_base_port(nodes: int, host: str = "127.0.0.1") -> int:
     Raises:
         OperatorError: no free port range was found.
     """
-    bases = list(range(FIRST_PORT, LAST_PORT, STEP * (1 + nodes * PORTS_PER_NODE // STEP)))
+    bases = list(range(FIRST_PORT, LAST_PORT, PORT_STEP * (1 + nodes * PORTS_PER_NODE // PORT_STEP)))
     random.SystemRandom().shuffle(bases)
     for base in bases:
         ports = [base + PORTS_PER_NODE * node + offset for node in range(nodes) for offset in range(3)]
-        if all(_is_free(host, port) for port in ports):
+        if all(_is_port_free(host, port) for port in ports):
             return base
     raise OperatorError(f"no free ports for {nodes} nodes between {FIRST_PORT} and {LAST_PORT} on {host}")
 
 
-def _is_free(host: str, port: int) -> bool:
-    for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-        with contextlib.closing(socket.socket(socket.AF_INET, kind)) as probe:
+def _is_port_free(host: str, port: int) -> bool:
+    for socket_type in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+        with contextlib.closing(socket.socket(socket.AF_INET, socket_type)) as probe:
             try:
                 probe.bind((host, port))
             except OSError:
@@ -51,36 +51,36 @@ def _is_free(host: str, port: int) -> bool:
 
 
 @contextlib.contextmanager
-def interruptible() -> Iterator[None]:
+def exit_on_interrupt() -> Iterator[None]:
     """On SIGINT, SIGTERM or SIGHUP, unwind the block so that its nodes stop, print one line, and exit with 130."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    before = {number: signal.signal(number, interrupt) for number in (signal.SIGTERM, signal.SIGHUP)}
+    previous_handlers = {signum: signal.signal(signum, interrupt) for signum in (signal.SIGTERM, signal.SIGHUP)}
     try:
         yield
     except KeyboardInterrupt:
         sys.stderr.write("p2pfl-node: interrupted; all nodes were stopped\n")
         raise SystemExit(128 + signal.SIGINT) from None
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
 
 
-END_WITHIN_S = 10.0
+STOP_TIMEOUT_S = 10.0
 
 
 @dataclass(slots=True)
 class NodeProcess:
     """A local node process, which may or may not be running. It logs to ``node.log`` next to its configuration."""
 
-    file: Path
+    config_path: Path
     config: Config
     process: subprocess.Popen[bytes] | None = None
 
     @classmethod
-    def of(cls, file: Path) -> Self:
+    def from_config(cls, file: Path) -> Self:
         """Load a node's configuration without starting the node."""
         return cls(file, load(file))
 
@@ -90,9 +90,9 @@ class NodeProcess:
         return self.config.node
 
     @property
-    def log(self) -> Path:
+    def log_path(self) -> Path:
         """The path of the node's log."""
-        return self.file.with_name("node.log")
+        return self.config_path.with_name("node.log")
 
     @property
     def is_running(self) -> bool:
@@ -105,9 +105,9 @@ class NodeProcess:
         Args:
             in_terminal: log to this process's stderr instead of the node's log file.
         """
-        command = program("run", "--no-trainer", "--config", self.file)
-        with _held_signals():
-            self.process = _started(command, None if in_terminal else self.log)
+        command = cli_command("run", "--no-trainer", "--config", self.config_path)
+        with _defer_signals():
+            self.process = _spawn(command, None if in_terminal else self.log_path)
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, so that it can't notify its peers."""
@@ -130,50 +130,50 @@ class NodeProcess:
         """
         return NodeApi(self.config.state).lineage(study)
 
-    def last_lines(self, count: int) -> str:
+    def tail_log(self, count: int) -> str:
         """Return the last ``count`` lines of the node's log."""
-        return "\n".join(self.log.read_text(errors="replace").splitlines()[-count:])
+        return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-count:])
 
 
-def program(*arguments: object) -> list[str]:
+def cli_command(*arguments: object) -> list[str]:
     """Return the command line that runs p2pfl-node with these arguments in a subprocess."""
     # Both flags prevent imports from the current directory.
     isolation = "-I" if sys.flags.isolated else "-P"
     return [sys.executable, isolation, "-m", "appliance.cli.main", *map(str, arguments)]
 
 
-def _started(command: Sequence[str], log: Path | None) -> subprocess.Popen[bytes]:
+def _spawn(command: Sequence[str], log: Path | None) -> subprocess.Popen[bytes]:
     with contextlib.nullcontext() if log is None else log.open("ab") as file:
         return subprocess.Popen(  # noqa: S603 - our own program
             command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
         )
 
 
-def _end(trainer: subprocess.Popen[bytes]) -> None:
+def _stop_trainer(trainer: subprocess.Popen[bytes]) -> None:
     """Stop a trainer with SIGTERM first, so that it stops its task processes. They would briefly outlive a SIGKILL."""
     trainer.terminate()
     try:
-        trainer.wait(END_WITHIN_S)
+        trainer.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         trainer.kill()
         trainer.wait()
 
 
 @contextlib.contextmanager
-def _held_signals() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Defer SIGINT and SIGTERM while spawning a process, so that an interrupt can't leave it untracked."""
-    came: list[int] = []
-    before = {
-        number: signal.signal(number, lambda number, _: came.append(number))
-        for number in (signal.SIGINT, signal.SIGTERM)
+    pending: list[int] = []
+    previous_handlers = {
+        signum: signal.signal(signum, lambda signum, _: pending.append(signum))
+        for signum in (signal.SIGINT, signal.SIGTERM)
     }
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        for held in came:
-            signal.raise_signal(held)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
+        for pending_signum in pending:
+            signal.raise_signal(pending_signum)
 
 
 @dataclass(slots=True)
@@ -190,20 +190,20 @@ class LocalCluster:
     @contextlib.contextmanager
     def running(cls, files: Sequence[Path], *, in_terminal: bool = False) -> Iterator[Self]:
         """Start a node for each configuration file. On exit from the context, kill any that are still running."""
-        cluster = cls([NodeProcess.of(file) for file in files])
+        cluster = cls([NodeProcess.from_config(file) for file in files])
         try:
             for node in cluster.nodes:
                 node.start(in_terminal=in_terminal)
-            named = [part for file in files for part in ("--config", file)]
+            config_args = [part for file in files for part in ("--config", file)]
             log = None if in_terminal else files[0].parent.with_name("trainer.log")
-            with _held_signals():
-                cluster.trainer = _started(program("trainer", *named, "--parent", os.getpid()), log)
+            with _defer_signals():
+                cluster.trainer = _spawn(cli_command("trainer", *config_args, "--parent", os.getpid()), log)
             yield cluster
         finally:
             for node in cluster.nodes:
                 node.kill()
             if cluster.trainer is not None:
-                _end(cluster.trainer)
+                _stop_trainer(cluster.trainer)
 
     def __getitem__(self, name: NodeName) -> NodeProcess:
         return next(node for node in self.nodes if node.name == name)
@@ -219,14 +219,14 @@ class LocalCluster:
                 node.process.send_signal(signal.SIGTERM)
         if self.trainer is not None:
             self.trainer.terminate()  # lets it save a checkpoint
-        end = time.monotonic() + END_WITHIN_S
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         codes: dict[NodeName, int | None] = {}
         for node in self.nodes:
             if node.process is not None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    node.process.wait(max(0.0, end - time.monotonic()))
+                    node.process.wait(max(0.0, deadline - time.monotonic()))
                 codes[node.name] = node.process.returncode
         if self.trainer is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self.trainer.wait(max(0.0, end - time.monotonic()))
+                self.trainer.wait(max(0.0, deadline - time.monotonic()))
         return codes

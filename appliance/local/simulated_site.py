@@ -10,7 +10,7 @@ import msgspec
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.common.clock import system_clock
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.settings import Data
 from appliance.common.study import Study
@@ -43,11 +43,11 @@ class SimulatedSite:
 
     def column_sums(self) -> ColumnSums:
         """Return the site's column statistics."""
-        return _trainer(self).sums()
+        return _trainer(self).column_sums()
 
     def evaluate(self, model: bytes) -> Counts:
         """Evaluate a model on the site's validation set."""
-        return _trainer(self).judge(model)
+        return _trainer(self).evaluate_shared(model)
 
     def train(self, base: bytes, round_: int) -> tuple[bytes, int, bytes]:
         """Evaluate a model and train it for one round. Return weights, sample count and evaluation statistics.
@@ -64,13 +64,13 @@ class SimulatedSite:
             base, _, _ = self.train(base, round_)
         return base
 
-    def gain(self, common: bytes) -> tuple[Gain, int]:
+    def gain(self, global_model: bytes) -> tuple[Gain, int]:
         """Return the site's gain from a global model over local-only training, and its number of training samples."""
-        trainer, found = _trainer(self), list[Gain]()
-        own = LocalModel(trainer, _study(self), self.cache, save_s=0, clock=system_clock)
-        own.saw(digest_of(common))
-        own.work(Event(), lambda _: common, found.append)
-        return found[0], trainer.samples
+        trainer, gains = _trainer(self), list[Gain]()
+        local_model = LocalModel(trainer, _study(self), self.cache, save_interval_s=0, clock=system_clock)
+        local_model.enqueue(compute_digest(global_model))
+        local_model.run(Event(), lambda _: global_model, gains.append)
+        return gains[0], trainer.samples
 
 
 @functools.lru_cache(maxsize=16)
@@ -78,7 +78,7 @@ def _trainer(site: SimulatedSite) -> Trainer:
     # No minimum sample count: nothing leaves this machine, so even a tiny validation set may be reported.
     study, task = _study(site), _task(site)
     account = open_account(site.cache / "privacy", study.task.data, None, study, task)
-    return Trainer(study.training, task, least_cases=1, account=account)
+    return Trainer(study.training, task, min_validation_samples=1, account=account)
 
 
 @functools.cache

@@ -13,21 +13,21 @@ from typing import Any
 import joblib
 import msgspec
 
-from appliance.aggregation.column_statistics import ColumnSums, columns_to_tell, with_pooled
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_report, with_statistics
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import network_in, parse_model, serialise_model
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import parse_model, read_network_layout, serialize_model
 from appliance.aggregation.update_validation import parse_update
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import Gain, Metrics
 from appliance.common.settings import Aggregation, Data
 from appliance.common.study import Study
 from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 from appliance.trainer import datasets
 
-_Site = tuple[bytes, Data, Path, Path | None]
+_SiteArgs = tuple[bytes, Data, Path, Path | None]
 """Arguments of a ``SimulatedSite``. It is constructed in the workers, so this process does not import PyTorch."""
 
 
@@ -48,20 +48,21 @@ class Simulation:
             code: a directory of task modules that are not installed.
         """
         self._study = msgspec.json.encode(study)
-        self._measure, self._is_given = study.rounds.measure, study.initial is not None
-        self._weight = coarse if study.privacy.exchange == "sum" else int
-        self.went_back: list[str] = []
+        self._measure, self._has_initial_model = study.rounds.monitored_metric, study.initial is not None
+        self._weight = round_down_count if study.privacy.exchange == "sum" else int
+        self.rollbacks: list[str] = []
         self._cache, self._code = cache, code
-        self._sites = [self._site(number, data) for number, data in enumerate(sites)]
+        self._sites = [self._site_args(number, data) for number, data in enumerate(sites)]
         datasets.prepare_all((data, folder) for _, data, folder, _ in self._sites)
         # max_nbytes=None: send large arrays through pipes too, instead of memory-mapped files.
-        self._processes = functools.partial(joblib.Parallel, n_jobs=len(os.sched_getaffinity(0)), max_nbytes=None)
-        ((self._no_counts, self.first),) = self._in_order("initial_model", self._sites[:1])
-        if columns := columns_to_tell(self.first):
-            self.first = with_pooled(
-                self.first, sum(self._everywhere("column_sums"), start=ColumnSums.none(columns)).pooled()
+        self._parallel = functools.partial(joblib.Parallel, n_jobs=len(os.sched_getaffinity(0)), max_nbytes=None)
+        ((self._empty_counts, self.initial_model),) = self._map_ordered("initial_model", self._sites[:1])
+        if columns := columns_to_report(self.initial_model):
+            self.initial_model = with_statistics(
+                self.initial_model,
+                sum(self._map_unordered("column_sums"), start=ColumnSums.zeros(columns)).pooled_statistics(),
             )
-        self.best = self.first
+        self.best_model = self.initial_model
 
     def run(self, rounds: int, aggregation: Aggregation) -> Iterator[Metrics]:
         """Train, and yield the metrics of each round's base model on all validation sets, then of the final model.
@@ -70,66 +71,71 @@ class Simulation:
 
         Raises OperatorError if a site can't train.
         """
-        race, is_fresh = BestModelTracker(self._measure), not self._is_given
-        model = self.best = self.first
-        for number in range(1, rounds + 1):
-            layout = network_in(model)
-            strategy = strategy_for(aggregation, layout, functools.partial(parse_model, model, layout))
-            counts = self._no_counts
-            for weights, samples, told in self._everywhere("train", model, number):
-                strategy.add(in_memory(parse_update(weights, layout)), self._weight(samples))
-                counts += counts.parsed(told)
+        tracker, starts_untrained = BestModelTracker(self._measure), not self._has_initial_model
+        model = self.best_model = self.initial_model
+        for round_ in range(1, rounds + 1):
+            layout = read_network_layout(model)
+            strategy = create_strategy(aggregation, layout, functools.partial(parse_model, model, layout))
+            counts = self._empty_counts
+            for weights, samples, site_counts in self._map_unordered("train", model, round_):
+                strategy.add(flatten_arrays(parse_update(weights, layout)), self._weight(samples))
+                counts += counts.parsed(site_counts)
             metrics = _metrics(counts)
             yield metrics
-            judged = EvaluatedModel(number - 1, digest_of(model), metrics)
-            why = race.fallen(judged, aggregation.most_drop)
-            race.take(judged, is_trained=number > is_fresh)
-            if race.judged is judged:
-                self.best = model
-            if why:
-                self.went_back.append(f"after round {number}: {why}")
-                race.returned(digest_of(self.best))
-            model = self.best if why else serialise_model(strategy.result(), layout)
-        judged = EvaluatedModel(rounds, digest_of(model), self.judge(model))
-        race.take(judged, is_trained=True)
-        if race.judged is judged:
-            self.best = model
-        yield judged.metrics
+            evaluated = EvaluatedModel(round_ - 1, compute_digest(model), metrics)
+            rollback_reason = tracker.rollback_reason(evaluated, aggregation.most_drop)
+            tracker.record(evaluated, is_trained=round_ > starts_untrained)
+            if tracker.best is evaluated:
+                self.best_model = model
+            if rollback_reason:
+                self.rollbacks.append(f"after round {round_}: {rollback_reason}")
+                tracker.on_automatic_rollback(compute_digest(self.best_model))
+            model = self.best_model if rollback_reason else serialize_model(strategy.result(), layout)
+        evaluated = EvaluatedModel(rounds, compute_digest(model), self.evaluate(model))
+        tracker.record(evaluated, is_trained=True)
+        if tracker.best is evaluated:
+            self.best_model = model
+        yield evaluated.metrics
 
     def gains(self) -> list[tuple[Gain, int]]:
         """Return each site's gain from the best model, and its number of training samples."""
-        return self._in_order("gain", self._sites, self.best)
+        return self._map_ordered("gain", self._sites, self.best_model)
 
-    def alone(self, rounds: int) -> list[Metrics]:
+    def train_local_only(self, rounds: int) -> list[Metrics]:
         """Train a local-only model at each site. Return each model's metrics on all sites' validation sets."""
-        return [self.judge(model) for model in self._in_order("train_local_only", self._sites, self.first, rounds)]
+        return [
+            self.evaluate(model)
+            for model in self._map_ordered("train_local_only", self._sites, self.initial_model, rounds)
+        ]
 
-    def pooled(self, data: Data, rounds: int) -> Metrics:
+    def train_centralized(self, data: Data, rounds: int) -> Metrics:
         """Train a centralized model on the pooled ``data``. Return its metrics on all sites' validation sets."""
-        (model,) = self._in_order("train_local_only", [self._site(len(self._sites), data)], self.first, rounds)
-        return self.judge(model)
+        (model,) = self._map_ordered(
+            "train_local_only", [self._site_args(len(self._sites), data)], self.initial_model, rounds
+        )
+        return self.evaluate(model)
 
-    def judge(self, model: bytes) -> Metrics:
+    def evaluate(self, model: bytes) -> Metrics:
         """Evaluate a model on the union of all sites' validation sets."""
-        return _metrics(sum(self._everywhere("evaluate", model), start=self._no_counts))
+        return _metrics(sum(self._map_unordered("evaluate", model), start=self._empty_counts))
 
-    def _site(self, number: int, data: Data) -> _Site:
+    def _site_args(self, number: int, data: Data) -> _SiteArgs:
         return self._study, data, self._cache / f"site{number}", self._code
 
-    def _in_order(self, what: str, sites: Sequence[_Site], *arguments: object) -> list[Any]:
-        found: list[Any] = self._processes()(joblib.delayed(_at)(site, what, *arguments) for site in sites)
-        return found
+    def _map_ordered(self, method: str, sites: Sequence[_SiteArgs], *arguments: object) -> list[Any]:
+        results: list[Any] = self._parallel()(joblib.delayed(_call_site)(site, method, *arguments) for site in sites)
+        return results
 
-    def _everywhere(self, what: str, *arguments: object) -> Iterator[Any]:
+    def _map_unordered(self, method: str, *arguments: object) -> Iterator[Any]:
         """Call a method on every site, and yield the results in completion order."""
-        processes = self._processes(return_as="generator_unordered")
-        found: Iterator[Any] = processes(joblib.delayed(_at)(site, what, *arguments) for site in self._sites)
-        return found
+        parallel = self._parallel(return_as="generator_unordered")
+        results: Iterator[Any] = parallel(joblib.delayed(_call_site)(site, method, *arguments) for site in self._sites)
+        return results
 
 
-def _at(site: _Site, what: str, *arguments: object) -> Any:
+def _call_site(site: _SiteArgs, method: str, *arguments: object) -> Any:
     """Construct a ``SimulatedSite`` and call one of its methods. Runs in a worker process."""
-    return getattr(importlib.import_module("appliance.local.simulated_site").SimulatedSite(*site), what)(*arguments)
+    return getattr(importlib.import_module("appliance.local.simulated_site").SimulatedSite(*site), method)(*arguments)
 
 
 def _metrics(counts: Counts) -> Metrics:

@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 
 from appliance.common.ids import NodeName, Term
-from appliance.node.monitoring.history import Election
+from appliance.node.monitoring.history import RoleChange
 
-LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
+ROLE_LETTERS = {"follower": "F", "candidate": "C", "leader": "L", "dead": "-"}
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class TimelineRow:
     """One row of Table II.
 
     Attributes:
@@ -20,7 +20,7 @@ class Row:
     """
 
     after_s: float
-    what: str
+    event: str
     term: Term
     states: dict[NodeName, str]
 
@@ -30,7 +30,7 @@ class _Change:
     at: float
     node: NodeName
     state: str
-    what: str
+    event: str
     term: Term = 0
 
 
@@ -43,29 +43,29 @@ class Timeline:
         self._started_at = started_at
         self._changes: set[_Change] = set()
 
-    def add_elections(self, node: NodeName, elections: list[Election]) -> None:
+    def add_elections(self, node: NodeName, elections: list[RoleChange]) -> None:
         """Add a node's own role changes, ignoring duplicates and its reports about other nodes."""
         for election in elections:
             if election.node == node:
-                what = f"{node} {_verb(election)}"
-                self._changes.add(_Change(election.at, node, election.after, what, election.term))
+                event = f"{node} {_describe_change(election)}"
+                self._changes.add(_Change(election.at, node, election.after, event, election.term))
 
-    def add(self, at: float, node: NodeName, state: str, what: str) -> None:
+    def add(self, at: float, node: NodeName, state: str, event: str) -> None:
         """Add an external event, such as a kill."""
-        self._changes.add(_Change(at, node, state, what))
+        self._changes.add(_Change(at, node, state, event))
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[TimelineRow]:
         """Return the table, oldest first."""
         states = dict.fromkeys(self._nodes, "F")
-        rows = [Row(0.0, "start", 0, dict(states))]
+        rows = [TimelineRow(0.0, "start", 0, dict(states))]
         for change in sorted(self._changes, key=lambda change: change.at):
-            states[change.node] = LETTERS[change.state]
+            states[change.node] = ROLE_LETTERS[change.state]
             term = max(change.term, rows[-1].term)
-            rows.append(Row(max(0.0, change.at - self._started_at), change.what, term, dict(states)))
+            rows.append(TimelineRow(max(0.0, change.at - self._started_at), change.event, term, dict(states)))
         return rows
 
 
-def _verb(election: Election) -> str:
+def _describe_change(election: RoleChange) -> str:
     match election.before, election.after:
         case _, "leader":
             return "is elected"

@@ -17,8 +17,8 @@ from aiohttp.payload import BytesPayload
 from appliance.common.buffers import Parts
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.dialer import reason_of
-from appliance.mesh.limits import REFUSED_S
+from appliance.mesh.dialer import describe_connection_error
+from appliance.mesh.limits import BAN_DURATION_S
 from appliance.mesh.stream_manager import StreamManager
 
 
@@ -34,8 +34,8 @@ class OutboundMessage:
 
     headers: Mapping[str, str]
     parts: Parts
-    undelivered: Callable[[], None] | None = None
-    tls: ssl.SSLContext | None = None
+    on_failure: Callable[[], None] | None = None
+    fallback_tls: ssl.SSLContext | None = None
 
     @property
     def size(self) -> int:
@@ -53,34 +53,34 @@ class SendQueue:
         dropped: the number of messages dropped so far.
     """
 
-    def __init__(self, bound_bytes: int) -> None:
+    def __init__(self, max_bytes: int) -> None:
         self.dropped = 0
-        self._bound = bound_bytes
+        self._max_bytes = max_bytes
         self._size = 0
         self._messages: deque[OutboundMessage] = deque()
-        self._filled = asyncio.Event()
+        self._not_empty = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
 
     def put(self, message: OutboundMessage) -> None:
         """Append a message, dropping the oldest ones on overflow."""
-        if message.size > self._bound:
+        if message.size > self._max_bytes:
             self.dropped += 1
             return
         self._messages.append(message)
         self._size += message.size
-        while self._size > self._bound:
+        while self._size > self._max_bytes:
             self._size -= self._messages.popleft().size
             self.dropped += 1
-        self._filled.set()
+        self._not_empty.set()
         self._idle.clear()
 
     async def get(self) -> OutboundMessage:
         """Wait for the oldest message and remove it. Calling this again marks the previous message as processed."""
         if not self._messages:
-            self._filled.clear()
+            self._not_empty.clear()
             self._idle.set()
-            await self._filled.wait()
+            await self._not_empty.wait()
         message = self._messages.popleft()
         self._size -= message.size
         return message
@@ -93,21 +93,21 @@ class SendQueue:
 MESSAGES_PATH = "/v1/messages"
 
 _log = logging.getLogger(__name__)
-_CONNECT_S = 5.0
-_ANSWER_S = 30.0
-SLOWEST_BYTES_PER_S = 256 * 1024
+_CONNECT_TIMEOUT_S = 5.0
+_RESPONSE_TIMEOUT_S = 30.0
+MIN_BYTES_PER_S = 256 * 1024
 """A message may take 30 s plus its transfer time at this rate. A slower peer is disconnected."""
 # Shorter than the server's keep-alive timeout, so that the client is the side that closes an idle connection.
-_KEEP_IDLE_S = 60.0
-_WRITE_BYTES = 256 * 1024
+_KEEPALIVE_TIMEOUT_S = 60.0
+_CHUNK_BYTES = 256 * 1024
 
 
-def time_allowed_s(size: int) -> float:
+def transfer_timeout_s(size: int) -> float:
     """Return the timeout for transferring a message of ``size`` bytes between two nodes."""
-    return _ANSWER_S + size / SLOWEST_BYTES_PER_S
+    return _RESPONSE_TIMEOUT_S + size / MIN_BYTES_PER_S
 
 
-class _Body(BytesPayload):
+class _ChunkedPayload(BytesPayload):
     """A request body written in chunks: aiohttp would encrypt megabytes in one call and block the event loop.
 
     Each chunk is a view, so a broadcast to N peers holds only one copy of the message.
@@ -126,27 +126,27 @@ class _Body(BytesPayload):
         """Write the whole body."""
         for part in self._parts:
             view = memoryview(part)
-            for start in range(0, len(view), _WRITE_BYTES):
-                await writer.write(view[start : start + _WRITE_BYTES])
+            for start in range(0, len(view), _CHUNK_BYTES):
+                await writer.write(view[start : start + _CHUNK_BYTES])
 
 
 class _Connector(aiohttp.TCPConnector):
     """Dials the peer directly or, if it accepts no connections from here, uses a reverse connection or a relay."""
 
-    def __init__(self, peer: NodeName, lanes: StreamManager, **options: Any) -> None:
+    def __init__(self, peer: NodeName, streams: StreamManager, **options: Any) -> None:
         super().__init__(**options)
         self._peer = peer
-        self._lanes = lanes
+        self._streams = streams
 
     async def _create_connection(self, req: Any, traces: Any, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109 - aiohttp's
-        if not self._lanes.is_closed(self._peer):
+        if not self._streams.is_outbound_only(self._peer):
             return await super()._create_connection(req, traces, timeout)
         try:
-            held = await self._lanes.ways.open(self._peer)
+            connection = await self._streams.relay.open(self._peer)
         except OSError as error:
             raise aiohttp.ClientConnectorError(req.connection_key, error) from error
         protocol = self._factory()
-        held.hand_over(protocol)
+        connection.hand_over(protocol)
         return protocol
 
 
@@ -162,12 +162,12 @@ class PeerClient:
     """
 
     def __init__(
-        self, peer: NodeName, member: Member, tls: ssl.SSLContext, queue_bytes: int, lanes: StreamManager
+        self, peer: NodeName, member: Member, tls: ssl.SSLContext, queue_bytes: int, streams: StreamManager
     ) -> None:
         self.member = member
-        self.problem = ""
+        self.last_error = ""
         self.failed = 0
-        self._lanes = lanes
+        self._streams = streams
         self._peer = peer
         self._address = f"{member.host}:{member.mesh_port}"
         host = f"[{member.host}]" if ":" in member.host else member.host
@@ -193,12 +193,12 @@ class PeerClient:
     def open(self) -> None:
         """Start the sender task. Must be called on the event loop."""
         self._session = aiohttp.ClientSession(
-            connector=_Connector(self._peer, self._lanes, limit=1, keepalive_timeout=_KEEP_IDLE_S),
+            connector=_Connector(self._peer, self._streams, limit=1, keepalive_timeout=_KEEPALIVE_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             trust_env=False,
         )
-        self._task = asyncio.create_task(self._send_all(self._session), name=f"mesh-link-{self._peer}")
+        self._task = asyncio.create_task(self._send_loop(self._session), name=f"mesh-link-{self._peer}")
 
     async def close(self) -> None:
         """Stop sending and close the connection."""
@@ -211,22 +211,22 @@ class PeerClient:
 
     async def drained(self) -> None:
         """Wait until all queued messages are sent or have failed. Returns at once if the peer is unreachable."""
-        if not self.problem:
+        if not self.last_error:
             await self._queue.drained()
 
-    async def _send_all(self, session: aiohttp.ClientSession) -> None:
+    async def _send_loop(self, session: aiohttp.ClientSession) -> None:
         while True:
             # Don't bind the message to a variable: it can be as large as a model, and would live until the next one.
             await self._send(session, await self._queue.get())
 
     async def _send(self, session: aiohttp.ClientSession, message: OutboundMessage) -> None:
-        problem = await self._deliver(session, message)
-        self.failed += bool(problem)
-        if bool(problem) != bool(self.problem):
-            self._tell(problem)
-        self.problem = problem
-        if problem and message.undelivered is not None:
-            message.undelivered()
+        failure = await self._deliver(session, message)
+        self.failed += bool(failure)
+        if bool(failure) != bool(self.last_error):
+            self._log_reachability(failure)
+        self.last_error = failure
+        if failure and message.on_failure is not None:
+            message.on_failure()
 
     async def _deliver(self, session: aiohttp.ClientSession, message: OutboundMessage) -> str:
         """Send one message. Return the reason for a failure, or an empty string on success."""
@@ -240,45 +240,45 @@ class PeerClient:
                     raise
                 return await self._post(session, message, self._tls)
         except aiohttp.ClientConnectorCertificateError as error:
-            if message.tls is not None:
+            if message.fallback_tls is not None:
                 with contextlib.suppress(aiohttp.ClientError, OSError):
-                    await self._post(session, message, message.tls)
-            return self._explain(error.certificate_error)
+                    await self._post(session, message, message.fallback_tls)
+            return self._describe_error(error.certificate_error)
         except aiohttp.ClientConnectorError as error:
-            return self._explain(error.os_error)
+            return self._describe_error(error.os_error)
         except TimeoutError:
             return "it did not respond in time"
         except (aiohttp.ClientError, OSError) as error:
-            return self._explain(error)
+            return self._describe_error(error)
 
-    def _explain(self, error: BaseException) -> str:
-        return reason_of(error, self._peer, self.member.host)
+    def _describe_error(self, error: BaseException) -> str:
+        return describe_connection_error(error, self._peer, self.member.host)
 
     async def _post(self, session: aiohttp.ClientSession, message: OutboundMessage, tls: ssl.SSLContext) -> str:
-        limits = aiohttp.ClientTimeout(total=time_allowed_s(message.size), sock_connect=_CONNECT_S)
+        timeout = aiohttp.ClientTimeout(total=transfer_timeout_s(message.size), sock_connect=_CONNECT_TIMEOUT_S)
         async with session.post(
             self._url,
-            data=_Body(message),
+            data=_ChunkedPayload(message),
             headers=message.headers,
             ssl=tls,
             server_hostname=self._peer,
-            timeout=limits,
+            timeout=timeout,
             allow_redirects=False,
-        ) as answer:
+        ) as response:
             # A peer that rejects one message (400, 413) is still reachable, and logs the reason itself.
-            status = answer.status
+            status = response.status
         if status == 403:
             return "it does not recognize this node as a member of the cluster"
         if status == 507:
             return "it has no space left for a message of this size"
         if status == 429:
-            await asyncio.sleep(REFUSED_S)
-            return f"this node exceeded its rate limit, and is rejected for {REFUSED_S:g} s"
+            await asyncio.sleep(BAN_DURATION_S)
+            return f"this node exceeded its rate limit, and is rejected for {BAN_DURATION_S:g} s"
         return ""
 
-    def _tell(self, problem: str) -> None:
-        about = {"peer": self._peer}
-        if problem:
-            _log.debug("mesh: %s (%s) is unreachable: %s", self._peer, self._address, problem, extra=about)
+    def _log_reachability(self, failure: str) -> None:
+        extra = {"peer": self._peer}
+        if failure:
+            _log.debug("mesh: %s (%s) is unreachable: %s", self._peer, self._address, failure, extra=extra)
         else:
-            _log.debug("mesh: %s (%s) is reachable again", self._peer, self._address, extra=about)
+            _log.debug("mesh: %s (%s) is reachable again", self._peer, self._address, extra=extra)

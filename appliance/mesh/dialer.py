@@ -16,9 +16,9 @@ from typing import Protocol
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.pki.identity import LANE, PASS, POST, NodeIdentity
+from appliance.pki.identity import ALPN_HTTP, ALPN_RELAY, ALPN_STREAM, NodeIdentity
 
-DIAL_WITHIN_S = 3.0
+DIAL_TIMEOUT_S = 3.0
 
 _FORCE_CLOSE_IS_BROKEN = sys.version_info < (3, 12, 2) and "exc" not in inspect.signature(SSLProtocol._abort).parameters
 """Before Python 3.11.8 and 3.12.2, asyncio fails to abort TLS inside TLS (cpython gh-113214).
@@ -27,17 +27,17 @@ Detected by signature, because distributions backport fixes and the workaround r
 """
 
 
-class Dialler(Protocol):
+class Dialer(Protocol):
     """Opens connections to peers. Tests substitute a virtual network."""
 
     def set_identity(self, identity: NodeIdentity) -> None:
         """Use this identity for new connections."""
 
-    async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+    async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Open an authenticated connection to a peer for the protocol ``alpn``. Raises OSError."""
 
-    async def within(
-        self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
+    async def start_inner_tls(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Start end-to-end TLS inside a relayed connection: as the client of ``peer``, or as the server if it is None.
 
@@ -45,7 +45,7 @@ class Dialler(Protocol):
         """
 
 
-class TlsDialler:
+class TlsDialer:
     """The ``Dialer`` for real networks."""
 
     def __init__(self, identity: NodeIdentity) -> None:
@@ -53,31 +53,35 @@ class TlsDialler:
 
     def set_identity(self, identity: NodeIdentity) -> None:
         """Use this identity for new connections."""
-        self._serving = identity.server_context()
-        self._calling: dict[str, ssl.SSLContext] = {}
-        for kind in (LANE, PASS, POST):
-            self._calling[kind] = context = identity.client_context()
-            context.set_alpn_protocols([kind])
+        self._server_context = identity.server_context()
+        self._client_contexts: dict[str, ssl.SSLContext] = {}
+        for alpn in (ALPN_STREAM, ALPN_RELAY, ALPN_HTTP):
+            self._client_contexts[alpn] = context = identity.client_context()
+            context.set_alpn_protocols([alpn])
 
-    async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+    async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Resolve the peer's host name and connect."""
         try:
-            async with asyncio.timeout(DIAL_WITHIN_S):
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
                 transport, _ = await asyncio.get_running_loop().create_connection(
-                    lambda: protocol, member.host, member.mesh_port, ssl=self._calling[kind], server_hostname=peer
+                    lambda: protocol,
+                    member.host,
+                    member.mesh_port,
+                    ssl=self._client_contexts[alpn],
+                    server_hostname=peer,
                 )
         except UnicodeError:  # e.g. two consecutive dots
             raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
         return transport
 
-    async def within(
-        self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
+    async def start_inner_tls(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Perform a TLS handshake inside another TLS connection."""
         if _FORCE_CLOSE_IS_BROKEN:
             outer._force_close = lambda _: outer.abort()  # type: ignore[attr-defined]  # private in asyncio
-        tls = self._serving if peer is None else self._calling[kind]
-        async with asyncio.timeout(DIAL_WITHIN_S):
+        tls = self._server_context if peer is None else self._client_contexts[alpn]
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
             inner = await asyncio.get_running_loop().start_tls(
                 outer, protocol, tls, server_side=peer is None, server_hostname=peer
             )
@@ -86,36 +90,36 @@ class TlsDialler:
         return inner
 
 
-_ALERTS = {
+_TLS_ALERTS = {
     "UNKNOWN_CA": "it does not trust the CA that issued this node's certificate",
     "CERTIFICATE_REVOKED": "it rejects this node's certificate as revoked",
     "CERTIFICATE_EXPIRED": "it rejects this node's certificate as expired, according to its clock",
 }
-_BROKE = "it may be rejecting this node's certificate: see p2pfl-node pki show"
+_CERTIFICATE_HINT = "it may be rejecting this node's certificate: see p2pfl-node pki show"
 
 
-def reason_of(error: BaseException | None, peer: str, host: str) -> str:
+def describe_connection_error(error: BaseException | None, peer: str, host: str) -> str:
     """Describe a connection failure for the operator, e.g. "connection refused", without a final full stop."""
     match error:
         case RemoteError():
             return f"it {error.reason}"
         case ssl.SSLCertVerificationError():
-            why = error.verify_message or error
-            return f"its certificate was not issued to {peer} by this cluster's CA ({why})"
+            detail = error.verify_message or error
+            return f"its certificate was not issued to {peer} by this cluster's CA ({detail})"
         case ssl.SSLError():
-            known = (text for alert, text in _ALERTS.items() if alert in str(error))
-            return next(known, f"the connection broke ({error}); {_BROKE}")
+            descriptions = (text for alert, text in _TLS_ALERTS.items() if alert in str(error))
+            return next(descriptions, f"the connection broke ({error}); {_CERTIFICATE_HINT}")
         case TimeoutError():
             return "connection timed out"
         case socket.gaierror():
             return f"the name {host} can't be resolved"
-    return _described(error)
+    return _describe_os_error(error)
 
 
-def _described(error: BaseException | None) -> str:
+def _describe_os_error(error: BaseException | None) -> str:
     # If the host has several addresses, asyncio joins all their errors into one message.
-    found = re.search(r"\[Errno (\d+)\]", str(error))
-    if found is None or isinstance(error, ConnectionResetError | BrokenPipeError):
-        return f"the connection broke ({str(error or '') or 'closed by the peer'}); {_BROKE}"
-    text = os.strerror(int(found[1]))
+    errno_match = re.search(r"\[Errno (\d+)\]", str(error))
+    if errno_match is None or isinstance(error, ConnectionResetError | BrokenPipeError):
+        return f"the connection broke ({str(error or '') or 'closed by the peer'}); {_CERTIFICATE_HINT}"
+    text = os.strerror(int(errno_match[1]))
     return text[0].lower() + text[1:]

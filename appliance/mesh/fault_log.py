@@ -8,13 +8,13 @@ from appliance.mesh.limits import KeyedRateLimiter
 
 _log = logging.getLogger(__name__)
 _INTERVAL_S = 60.0
-_KINDS_PER_MINUTE = 30
+_MAX_REASONS_PER_MINUTE = 30
 
-STRANGERS = "strangers"
+UNAUTHENTICATED = "strangers"
 """Stands for all clients without a member certificate, since they can choose their addresses. A journal field value."""
 THIS_NODE = "this node"
 """Stands for faults of the local node. Their reasons include the remedy."""
-_CURES = {STRANGERS: "block their access to the mesh port in the firewall"}
+_REMEDIES = {UNAUTHENTICATED: "block their access to the mesh port in the firewall"}
 
 
 class PeerFaultLog:
@@ -25,10 +25,10 @@ class PeerFaultLog:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._turns = Throttle(_INTERVAL_S)
-        self._kinds = KeyedRateLimiter(_KINDS_PER_MINUTE / _INTERVAL_S, _KINDS_PER_MINUTE)
+        self._throttle = Throttle(_INTERVAL_S)
+        self._peer_limiter = KeyedRateLimiter(_MAX_REASONS_PER_MINUTE / _INTERVAL_S, _MAX_REASONS_PER_MINUTE)
 
-    def say(self, peer: str, reason: str, latest: str = "") -> None:
+    def warn(self, peer: str, reason: str, latest: str = "") -> None:
         """Log a warning unless it is throttled.
 
         Args:
@@ -36,13 +36,15 @@ class PeerFaultLog:
             latest: the most recent client, if ``peer`` stands for many.
         """
         now = self._clock()
-        if self._turns.allows((peer, reason), now) and self._kinds.admits(peer, now):
-            name = "unauthenticated clients" if peer == STRANGERS else peer
-            who = f"{name} (latest: {latest})" if latest else name
-            todo = "" if peer == THIS_NODE else f"; if this persists, {_CURES.get(peer, f'read the log of {peer}')}"
-            _log.warning("mesh: %s: %s%s (logged at most once a minute)", who, reason, todo, extra={"peer": peer})
+        if self._throttle.allows((peer, reason), now) and self._peer_limiter.allow(peer, now):
+            name = "unauthenticated clients" if peer == UNAUTHENTICATED else peer
+            source = f"{name} (latest: {latest})" if latest else name
+            remedy = (
+                "" if peer == THIS_NODE else f"; if this persists, {_REMEDIES.get(peer, f'read the log of {peer}')}"
+            )
+            _log.warning("mesh: %s: %s%s (logged at most once a minute)", source, reason, remedy, extra={"peer": peer})
 
-    def bug(self, error: BaseException) -> None:
+    def log_internal_error(self, error: BaseException) -> None:
         """Log an internal error with its traceback. Throttled too, as a peer may be able to trigger it at will."""
-        if self._turns.allows(type(error).__name__, self._clock()):
+        if self._throttle.allows(type(error).__name__, self._clock()):
             _log.error("mesh: internal error while handling a message; report it with the lines below", exc_info=error)

@@ -20,10 +20,10 @@ from appliance.protocol.messages import (
 )
 from appliance.protocol.secagg_messages import MaskedUpdate
 
-SHORT_MESSAGE_BYTES = 128 * 1024
+MAX_SMALL_MESSAGE_BYTES = 128 * 1024
 """The size limit for messages that carry neither a model nor a snapshot."""
 
-LONG_TYPES = frozenset(
+LARGE_MESSAGE_TYPES = frozenset(
     wire_tag(kind) for kind in (RelayedEnvelope, MaskedUpdate, EnvelopeMessage, SignedStatement, SnapshotReply)
 )
 
@@ -46,17 +46,17 @@ class MessageHeaders(Struct, frozen=True, omit_defaults=True):
         return {name: str(value) for name, value in msgspec.to_builtins(self).items()}
 
 
-def label_of(message: MeshMessage) -> MessageHeaders:
+def build_headers(message: MeshMessage) -> MessageHeaders:
     """Return the headers that a message must carry. Raises RemoteError if its statement or envelope is malformed."""
-    kind = wire_tag(type(message))
+    tag = wire_tag(type(message))
     if isinstance(message, SignedStatement):
-        return MessageHeaders(kind, term=decode_statement(message.payload).term)
+        return MessageHeaders(tag, term=decode_statement(message.payload).term)
     if isinstance(message, EnvelopeMessage | RelayedEnvelope):
-        return MessageHeaders(kind, key_id=parse_header(message.envelope).key_id)
-    return MessageHeaders(kind)
+        return MessageHeaders(tag, key_id=parse_header(message.envelope).key_id)
+    return MessageHeaders(tag)
 
 
-def read_label(headers: Mapping[str, str]) -> MessageHeaders:
+def parse_headers(headers: Mapping[str, str]) -> MessageHeaders:
     """Parse a request's HTTP headers. Raises RemoteError if the message headers are missing or invalid."""
     try:
         return msgspec.convert({name.lower(): value for name, value in headers.items()}, MessageHeaders, strict=False)

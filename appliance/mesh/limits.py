@@ -11,14 +11,14 @@ from msgspec import Struct
 
 from appliance.common.ids import Monotonic, NodeName
 
-PATIENCE_S = 10.0
+GRACE_PERIOD_S = 10.0
 """A peer that exceeds its rate limit for this long is assumed to do so deliberately."""
-REFUSED_S = 10.0
+BAN_DURATION_S = 10.0
 """Such a peer is then rejected for this long."""
 
 _BURST_S = 10.0
-_EASY_BYTES_PER_S = 64 * 1024 * 1024
-_REMEMBERED = 1024
+_SUSTAINABLE_BYTES_PER_S = 64 * 1024 * 1024
+_MAX_SOURCES = 1024
 
 
 class TokenBucket:
@@ -32,12 +32,12 @@ class TokenBucket:
         self.capacity = capacity
         self._per_second = per_second
         self._level = capacity
-        self._at = now
+        self._updated_at = now
 
     def level(self, now: Monotonic) -> float:
         """Return the number of available tokens. It is negative while the bucket is in debt."""
-        self._level = min(self.capacity, self._level + (now - self._at) * self._per_second)
-        self._at = now
+        self._level = min(self.capacity, self._level + (now - self._updated_at) * self._per_second)
+        self._updated_at = now
         return self._level
 
     def spend(self, amount: float, now: Monotonic) -> float:
@@ -45,7 +45,7 @@ class TokenBucket:
         self._level = self.level(now) - amount
         return max(0.0, -self._level / self._per_second)
 
-    def spend_if_there(self, now: Monotonic) -> bool:
+    def try_spend(self, now: Monotonic) -> bool:
         """Consume one token if available, and return whether it was."""
         if self.level(now) < 1:
             return False
@@ -53,7 +53,7 @@ class TokenBucket:
         return True
 
 
-class Limits(Struct, frozen=True):
+class RateLimits(Struct, frozen=True):
     """The rate limits of one peer: sustained rates (``*_per_s``) and burst sizes (``*_at_once``)."""
 
     messages_per_s: float
@@ -62,7 +62,7 @@ class Limits(Struct, frozen=True):
     bytes_at_once: float
 
 
-def limits_of(members: int, max_message_bytes: int) -> Limits:
+def compute_rate_limits(members: int, max_message_bytes: int) -> RateLimits:
     """Return per-peer limits for a cluster of this size, high enough that an honest round is never throttled.
 
     In one round a peer may send one model per member (as the aggregator to those that fetch it, or when forwarding
@@ -73,10 +73,10 @@ def limits_of(members: int, max_message_bytes: int) -> Limits:
     """
     messages_per_s = 20.0 + 4.0 * members
     round_bytes = (members + 2) * max_message_bytes
-    return Limits(
+    return RateLimits(
         messages_per_s=messages_per_s,
         messages_at_once=_BURST_S * messages_per_s,
-        bytes_per_s=float(max(max_message_bytes, min(round_bytes, _EASY_BYTES_PER_S))),
+        bytes_per_s=float(max(max_message_bytes, min(round_bytes, _SUSTAINABLE_BYTES_PER_S))),
         bytes_at_once=2.0 * round_bytes,
     )
 
@@ -84,65 +84,65 @@ def limits_of(members: int, max_message_bytes: int) -> Limits:
 class PeerQuota:
     """The quota of one peer. A peer that exceeds its rate is throttled and, if it persists, temporarily rejected."""
 
-    def __init__(self, limits: Limits, now: Monotonic) -> None:
+    def __init__(self, limits: RateLimits, now: Monotonic) -> None:
         self._messages = TokenBucket(limits.messages_per_s, limits.messages_at_once, now)
         self._bytes = TokenBucket(limits.bytes_per_s, limits.bytes_at_once, now)
-        self._owes_since: Monotonic | None = None
-        self._refused_until = now
+        self._in_debt_since: Monotonic | None = None
+        self._banned_until = now
 
     def spend(self, size: int, now: Monotonic, *, messages: int = 1) -> float:
         """Charge a message of ``size`` bytes. Return the seconds for which to pause reading from this peer."""
         wait_s = max(self._messages.spend(messages, now), self._bytes.spend(size, now))
-        if self._has_rested(now):
-            self._owes_since = None
-        elif wait_s > 0 and self._owes_since is None:
-            self._owes_since = now
-        elif self._owes_since is not None and now - self._owes_since > PATIENCE_S:
-            self._refuse(now)
+        if self._has_recovered(now):
+            self._in_debt_since = None
+        elif wait_s > 0 and self._in_debt_since is None:
+            self._in_debt_since = now
+        elif self._in_debt_since is not None and now - self._in_debt_since > GRACE_PERIOD_S:
+            self._ban(now)
         return wait_s
 
     def spend_received(self, size: int, now: Monotonic, *, messages: int) -> float:
         """Like ``spend``, for a batch that was already read. A wait over ``GRACE_PERIOD_S`` counts as a flood."""
         wait_s = self.spend(size, now, messages=messages)
-        if wait_s > PATIENCE_S:
-            self._refuse(now)
+        if wait_s > GRACE_PERIOD_S:
+            self._ban(now)
         return wait_s
 
-    def _refuse(self, now: Monotonic) -> None:
-        self._owes_since = None
-        self._refused_until = Monotonic(now + REFUSED_S)
+    def _ban(self, now: Monotonic) -> None:
+        self._in_debt_since = None
+        self._banned_until = Monotonic(now + BAN_DURATION_S)
 
-    def refused_s(self, now: Monotonic) -> float:
+    def ban_remaining_s(self, now: Monotonic) -> float:
         """Return the remaining seconds for which the peer is rejected, or 0."""
-        return max(0.0, self._refused_until - now)
+        return max(0.0, self._banned_until - now)
 
-    def _has_rested(self, now: Monotonic) -> bool:
+    def _has_recovered(self, now: Monotonic) -> bool:
         return all(bucket.level(now) >= bucket.capacity / 2 for bucket in (self._messages, self._bytes))
 
 
 class KeyedRateLimiter:
     """A token bucket per source. Memory is bounded by evicting the least recently seen source."""
 
-    def __init__(self, per_second: float, at_once: float) -> None:
+    def __init__(self, per_second: float, burst: float) -> None:
         self._per_second = per_second
-        self._at_once = at_once
+        self._burst = burst
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
-    def admits(self, source: Hashable, now: Monotonic) -> bool:
+    def allow(self, source: Hashable, now: Monotonic) -> bool:
         """Return whether the source is within its rate, and if so, consume a token."""
         bucket = self._buckets.get(source)
         if bucket is None:
-            bucket = self._buckets[source] = TokenBucket(self._per_second, self._at_once, now)
+            bucket = self._buckets[source] = TokenBucket(self._per_second, self._burst, now)
         self._buckets.move_to_end(source)
-        if len(self._buckets) > _REMEMBERED:
+        if len(self._buckets) > _MAX_SOURCES:
             self._buckets.popitem(last=False)
-        return bucket.spend_if_there(now)
+        return bucket.try_spend(now)
 
 
-Guest = TypeVar("Guest", bound=Hashable)
+Item = TypeVar("Item", bound=Hashable)
 
 
-class EvictingSet(Generic[Guest]):
+class EvictingSet(Generic[Item]):
     """A size-bounded set with per-group limits. Adding to a full set evicts the oldest items.
 
     Honest clients finish quickly while an attacker's linger, so the oldest item is evicted first. If the new item's
@@ -157,44 +157,44 @@ class EvictingSet(Generic[Guest]):
         self.per_group = per_group
         self.total = total
         self._size = 0
-        self._guests: dict[Guest, tuple[Hashable, int]] = {}
-        self._groups: dict[Hashable, dict[Guest, int]] = {}
+        self._items: dict[Item, tuple[Hashable, int]] = {}
+        self._groups: dict[Hashable, dict[Item, int]] = {}
 
     def __len__(self) -> int:
-        return len(self._guests)
+        return len(self._items)
 
-    def __iter__(self) -> Iterator[Guest]:
+    def __iter__(self) -> Iterator[Item]:
         """Iterate over a copy of the items, oldest first, so that items can be removed during iteration."""
-        return iter(tuple(self._guests))
+        return iter(tuple(self._items))
 
-    def enter(self, guest: Guest, group: Hashable, size: int = 1) -> list[Guest]:
+    def add(self, item: Item, group: Hashable, size: int = 1) -> list[Item]:
         """Add an item as the newest, and return the items that it evicted."""
-        self.leave(guest)
-        shown_out = []
-        members = self._groups.get(group, {})
-        while members and self.per_group is not None and sum(members.values()) + size > self.per_group:
-            shown_out.append(self._leave_first(members))
-        while self._guests and self.total is not None and self._size + size > self.total:
-            shown_out.append(self._leave_first(self._guests))
-        self._guests[guest] = group, size
-        self._groups.setdefault(group, {})[guest] = size
+        self.discard(item)
+        evicted = []
+        group_items = self._groups.get(group, {})
+        while group_items and self.per_group is not None and sum(group_items.values()) + size > self.per_group:
+            evicted.append(self._evict_oldest(group_items))
+        while self._items and self.total is not None and self._size + size > self.total:
+            evicted.append(self._evict_oldest(self._items))
+        self._items[item] = group, size
+        self._groups.setdefault(group, {})[item] = size
         self._size += size
-        return shown_out
+        return evicted
 
-    def leave(self, guest: Guest) -> None:
+    def discard(self, item: Item) -> None:
         """Remove an item if it is present."""
-        if guest not in self._guests:
+        if item not in self._items:
             return
-        group, size = self._guests.pop(guest)
+        group, size = self._items.pop(item)
         self._size -= size
-        members = self._groups[group]
-        del members[guest]
-        if not members:
+        group_items = self._groups[group]
+        del group_items[item]
+        if not group_items:
             del self._groups[group]
 
-    def _leave_first(self, guests: dict[Guest, tuple[Hashable, int]] | dict[Guest, int]) -> Guest:
-        oldest = next(iter(guests))
-        self.leave(oldest)
+    def _evict_oldest(self, items: dict[Item, tuple[Hashable, int]] | dict[Item, int]) -> Item:
+        oldest = next(iter(items))
+        self.discard(oldest)
         return oldest
 
 
@@ -208,26 +208,26 @@ class DedupCache:
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
         self._size = 0
-        self._of_peer: dict[NodeName, dict[bytes, None]] = {}
+        self._ids_by_peer: dict[NodeName, dict[bytes, None]] = {}
 
     def __len__(self) -> int:
         return self._size
 
-    def first(self, peer: NodeName, identifier: bytes) -> bool:
+    def add_if_new(self, peer: NodeName, identifier: bytes) -> bool:
         """Record an ID, and return whether it is new, i.e. not cached for any peer."""
-        is_first = not any(identifier in held for held in self._of_peer.values())
-        held = self._of_peer.setdefault(peer, {})
-        if identifier not in held:
-            held[identifier] = None
+        is_new = not any(identifier in ids for ids in self._ids_by_peer.values())
+        ids = self._ids_by_peer.setdefault(peer, {})
+        if identifier not in ids:
+            ids[identifier] = None
             self._size += 1
             if self._size > self._capacity:
-                self._forget_one()
-        return is_first
+                self._evict_one()
+        return is_new
 
-    def _forget_one(self) -> None:
-        greatest = max(self._of_peer, key=lambda peer: len(self._of_peer[peer]))
-        held = self._of_peer[greatest]
-        del held[next(iter(held))]
+    def _evict_one(self) -> None:
+        largest_peer = max(self._ids_by_peer, key=lambda peer: len(self._ids_by_peer[peer]))
+        ids = self._ids_by_peer[largest_peer]
+        del ids[next(iter(ids))]
         self._size -= 1
-        if not held:
-            del self._of_peer[greatest]
+        if not ids:
+            del self._ids_by_peer[largest_peer]

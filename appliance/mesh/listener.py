@@ -14,32 +14,32 @@ from aiohttp import web
 
 from appliance.common.clock import Clock
 from appliance.common.ids import NodeName
-from appliance.mesh.fault_log import STRANGERS, THIS_NODE, PeerFaultLog
+from appliance.mesh.fault_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
 from appliance.mesh.limits import EvictingSet, KeyedRateLimiter
-from appliance.pki.identity import LANE, PASS
+from appliance.pki.identity import ALPN_RELAY, ALPN_STREAM
 
-_KEEP_IDLE_S = 90.0
-_READ_BYTES = 256 * 1024
-_FIELD_BYTES = 1024
-_FIELDS = 32
+_KEEPALIVE_TIMEOUT_S = 90.0
+_READ_BUFFER_BYTES = 256 * 1024
+_MAX_HEADER_BYTES = 1024
+_MAX_HEADERS = 32
 
 
-class Listener(Protocol):
+class ConnectionObserver(Protocol):
     """Receives connection events."""
 
-    def proven(self, connection: "Connection") -> None:
+    def on_authenticated(self, connection: "Connection") -> None:
         """Handle a completed TLS handshake. ``connection.names`` identifies the client."""
 
-    def turns(self, connection: "Connection", transport: asyncio.Transport, kind: str) -> None:
+    def on_protocol_switch(self, connection: "Connection", transport: asyncio.Transport, alpn: str) -> None:
         """Take over a connection whose handshake selected a protocol other than HTTP."""
 
-    def lost(self, connection: "Connection") -> None:
+    def on_closed(self, connection: "Connection") -> None:
         """Handle the close of a connection that had completed its handshake."""
 
-    def at_fault(self, connection: "Connection", reason: str) -> None:
+    def on_bad_request(self, connection: "Connection", reason: str) -> None:
         """Handle a request that is not valid HTTP or has oversized headers."""
 
-    def has_bug(self, error: BaseException) -> None:
+    def on_internal_error(self, error: BaseException) -> None:
         """Handle an unexpected exception in a request handler."""
 
 
@@ -57,42 +57,47 @@ class Connection(web.RequestHandler):
     """
 
     def __init__(
-        self, http: web.Server, channel: socket.socket | None, source: str, keeper: Listener, through: NodeName = ""
+        self,
+        http: web.Server,
+        sock: socket.socket | None,
+        source: str,
+        observer: ConnectionObserver,
+        via: NodeName = "",
     ) -> None:
         """``sock`` is None for a connection that is already established."""
         super().__init__(
             http,
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]  # as AppRunner does it
-            keepalive_timeout=_KEEP_IDLE_S,
+            keepalive_timeout=_KEEPALIVE_TIMEOUT_S,
             # Our own handler drains the rest of a rejected message, subject to the sender's rate limit.
             lingering_time=0.0,
             # Otherwise an attacker's gzip body would be decompressed before any limit applies.
             auto_decompress=False,
-            read_bufsize=_READ_BYTES,
-            max_line_size=_FIELD_BYTES,
-            max_field_size=_FIELD_BYTES,
-            max_headers=_FIELDS,
+            read_bufsize=_READ_BUFFER_BYTES,
+            max_line_size=_MAX_HEADER_BYTES,
+            max_field_size=_MAX_HEADER_BYTES,
+            max_headers=_MAX_HEADERS,
         )
         self.source = source
         self.names: tuple[str, ...] = ()
         self.serial = 0
-        self.is_lost = False
-        self.through = through
-        self._socket = channel
-        self._channel: asyncio.Transport | None = None
-        self._keeper = keeper
+        self.is_closed = False
+        self.via = via
+        self._socket = sock
+        self._tls_transport: asyncio.Transport | None = None
+        self._observer = observer
 
     @property
-    def is_made(self) -> bool:
+    def is_established(self) -> bool:
         """Whether the TLS handshake has completed."""
-        return self._channel is not None
+        return self._tls_transport is not None
 
-    def drop(self) -> None:
+    def abort(self) -> None:
         """Abort the connection immediately, in any state."""
-        self.is_lost = True
-        if self._channel is not None:
-            self._channel.abort()
+        self.is_closed = True
+        if self._tls_transport is not None:
+            self._tls_transport.abort()
         elif self._socket is not None:
             # During the handshake asyncio does not expose the transport, but closes it on EOF.
             with contextlib.suppress(OSError):
@@ -100,25 +105,25 @@ class Connection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Read the client's certificate and dispatch on the ALPN protocol (asyncio.Protocol)."""
-        self._channel = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
-        if self.is_lost:
-            self.drop()
+        self._tls_transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
+        if self.is_closed:
+            self.abort()
             return
         certificate: dict[str, Any] = transport.get_extra_info("peercert") or {}
         self.names = tuple(name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS")
         self.serial = int(certificate.get("serialNumber", "0"), 16)
         kind = transport.get_extra_info("ssl_object").selected_alpn_protocol()
-        if kind == LANE or (kind == PASS and self._socket is not None):
-            self._keeper.turns(self, self._channel, kind)  # type: ignore[arg-type]  # assigned above
+        if kind == ALPN_STREAM or (kind == ALPN_RELAY and self._socket is not None):
+            self._observer.on_protocol_switch(self, self._tls_transport, kind)  # type: ignore[arg-type]  # assigned above
             return
         super().connection_made(transport)
-        self._keeper.proven(self)
+        self._observer.on_authenticated(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Notify the observer (asyncio.Protocol)."""
-        self.is_lost = True
+        self.is_closed = True
         super().connection_lost(exc)
-        self._keeper.lost(self)
+        self._observer.on_closed(self)
 
     def handle_error(
         self,
@@ -129,24 +134,24 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond to a malformed or failed request. By default aiohttp sends a page and logs a traceback every time."""
         if status < web.HTTPInternalServerError.status_code:
-            self._keeper.at_fault(self, "sent a malformed HTTP request or oversized headers")
+            self._observer.on_bad_request(self, "sent a malformed HTTP request or oversized headers")
         else:
-            self._keeper.has_bug(exc or RuntimeError(message))
+            self._observer.on_internal_error(exc or RuntimeError(message))
         response = web.Response(status=status)
         response.force_close()
         return response
 
 
-PROVE_WITHIN_S = 5.0
+AUTH_TIMEOUT_S = 5.0
 """A handshake takes milliseconds; this allows for bad networks. Non-members are also disconnected after this time."""
 HANDSHAKES_PER_S = 10.0
 """Per address, after a burst that is large enough for all members. A handshake costs one or two milliseconds."""
 
 _BACKLOG = 128
-_ACCEPTS_AT_ONCE = 16
-_ACCEPT_AGAIN_S = 1.0
-_SHUTDOWN_S = 2.0
-_NO_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
+_ACCEPT_BATCH_SIZE = 16
+_ACCEPT_RETRY_S = 1.0
+_SHUTDOWN_TIMEOUT_S = 2.0
+_RESOURCE_ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 
 
 class TlsAcceptor:
@@ -160,32 +165,32 @@ class TlsAcceptor:
         self,
         tls: ssl.SSLContext,
         members: int,
-        make: Callable[[socket.socket, str], Connection],
-        complaints: PeerFaultLog,
+        connection_factory: Callable[[socket.socket, str], Connection],
+        fault_log: PeerFaultLog,
         clock: Clock,
     ) -> None:
         self.tls = tls
-        self._make = make
-        self._complaints = complaints
+        self._connection_factory = connection_factory
+        self._fault_log = fault_log
         self._clock = clock
-        self._unproven: EvictingSet[Connection] = EvictingSet()
-        self._turnstile = KeyedRateLimiter(0.0, 0.0)
+        self._unauthenticated: EvictingSet[Connection] = EvictingSet()
+        self._rate_limiter = KeyedRateLimiter(0.0, 0.0)
         self._deadlines: dict[Connection, asyncio.TimerHandle] = {}
         self._handshakes: set[asyncio.Task[None]] = set()
         self._listeners: list[socket.socket] = []
-        self.expect(members)
+        self.set_cluster_size(members)
 
-    def expect(self, members: int) -> None:
+    def set_cluster_size(self, members: int) -> None:
         """Set the limits for a cluster of this size, whose nodes may all connect at once and from one address."""
-        self._unproven.per_group = 16 + 2 * members
-        self._unproven.total = 64 + 4 * members
-        self._turnstile = KeyedRateLimiter(HANDSHAKES_PER_S, 32.0 + 4 * members)
+        self._unauthenticated.per_group = 16 + 2 * members
+        self._unauthenticated.total = 64 + 4 * members
+        self._rate_limiter = KeyedRateLimiter(HANDSHAKES_PER_S, 32.0 + 4 * members)
 
     async def open(self, host: str, port: int) -> None:
         """Start listening. Raises OSError."""
         self._listeners = await _listen(host, port)
         for listener in self._listeners:
-            self._watch(listener)
+            self._start_accepting(listener)
 
     async def close(self) -> None:
         """Stop accepting connections, and abort the unauthenticated ones."""
@@ -194,91 +199,95 @@ class TlsAcceptor:
             loop.remove_reader(listener)
             listener.close()
         self._listeners.clear()
-        for connection in self._unproven:
+        for connection in self._unauthenticated:
             self.release(connection)
-            connection.drop()
+            connection.abort()
         await asyncio.gather(*self._handshakes)
 
     def release(self, connection: Connection) -> None:
         """Stop tracking a connection that has authenticated as a member or was closed."""
-        self._unproven.leave(connection)
+        self._unauthenticated.discard(connection)
         deadline = self._deadlines.pop(connection, None)
         if deadline is not None:
             deadline.cancel()
 
     # --- accepting a connection --------------------------------------------------------------------------------------
 
-    def _watch(self, listener: socket.socket) -> None:
+    def _start_accepting(self, listener: socket.socket) -> None:
         if listener in self._listeners:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
         """Accept a batch of pending connections. The event loop calls this again while more are pending."""
-        for _ in range(_ACCEPTS_AT_ONCE):
+        for _ in range(_ACCEPT_BATCH_SIZE):
             try:
-                channel, address = listener.accept()
+                sock, address = listener.accept()
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as error:
-                if error.errno not in _NO_RESOURCES:
+                if error.errno not in _RESOURCE_ERRNOS:
                     continue  # the client has already disconnected (accept(2))
                 # The listener stays readable, so without a pause the event loop would spin.
-                todo = "raise the node's open file limit (LimitNOFILE)"
-                self._complaints.say(THIS_NODE, f"can't accept connections: {error.strerror}; {todo}")
+                remedy = "raise the node's open file limit (LimitNOFILE)"
+                self._fault_log.warn(THIS_NODE, f"can't accept connections: {error.strerror}; {remedy}")
                 loop = asyncio.get_running_loop()
                 loop.remove_reader(listener)
-                loop.call_later(_ACCEPT_AGAIN_S, self._watch, listener)
+                loop.call_later(_ACCEPT_RETRY_S, self._start_accepting, listener)
                 return
-            self._take_in(channel, str(address[0]))
+            self._admit(sock, str(address[0]))
 
-    def _take_in(self, channel: socket.socket, address: str) -> None:
-        source = _source_of(address)
-        if not self._turnstile.admits(source, self._clock()):
-            self._complaints.say(STRANGERS, "too many connection attempts from one address", address)
-            channel.close()
+    def _admit(self, sock: socket.socket, address: str) -> None:
+        source = _rate_limit_key(address)
+        if not self._rate_limiter.allow(source, self._clock()):
+            self._fault_log.warn(UNAUTHENTICATED, "too many connection attempts from one address", address)
+            sock.close()
             return
-        channel.setblocking(False)
-        connection = self._make(channel, address)
-        for oldest in self._unproven.enter(connection, source):
-            self._complaints.say(STRANGERS, "too many connections without a member certificate", oldest.source)
+        sock.setblocking(False)
+        connection = self._connection_factory(sock, address)
+        for oldest in self._unauthenticated.add(connection, source):
+            self._fault_log.warn(UNAUTHENTICATED, "too many connections without a member certificate", oldest.source)
             self.release(oldest)
-            oldest.drop()
-        self._deadlines[connection] = asyncio.get_running_loop().call_later(PROVE_WITHIN_S, self._too_late, connection)
-        task = asyncio.get_running_loop().create_task(self._shake_hands(channel, connection))
+            oldest.abort()
+        self._deadlines[connection] = asyncio.get_running_loop().call_later(
+            AUTH_TIMEOUT_S, self._on_auth_timeout, connection
+        )
+        task = asyncio.get_running_loop().create_task(self._handshake(sock, connection))
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
 
-    async def _shake_hands(self, channel: socket.socket, connection: Connection) -> None:
+    async def _handshake(self, sock: socket.socket, connection: Connection) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: connection,
-                channel,
+                sock,
                 ssl=self.tls,
-                ssl_handshake_timeout=2 * PROVE_WITHIN_S,  # our own deadline fires first
+                ssl_handshake_timeout=2 * AUTH_TIMEOUT_S,  # our own deadline fires first
                 # A client that does not acknowledge the TLS shutdown is treated as gone.
-                ssl_shutdown_timeout=_SHUTDOWN_S,
+                ssl_shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
             )
         except OSError as error:
-            if not connection.is_lost:
-                self._complaints.say(STRANGERS, f"the TLS handshake failed ({_reason_of(error)})", connection.source)
+            if not connection.is_closed:
+                self._fault_log.warn(
+                    UNAUTHENTICATED, f"the TLS handshake failed ({_describe_handshake_error(error)})", connection.source
+                )
         finally:
-            if not connection.is_made:
+            if not connection.is_established:
                 self.release(connection)
 
-    def _too_late(self, connection: Connection) -> None:
-        reason = f"no member certificate within {PROVE_WITHIN_S:g} s"
-        self._complaints.say(STRANGERS, reason, connection.source)
+    def _on_auth_timeout(self, connection: Connection) -> None:
+        reason = f"no member certificate within {AUTH_TIMEOUT_S:g} s"
+        self._fault_log.warn(UNAUTHENTICATED, reason, connection.source)
         self.release(connection)
-        connection.drop()
+        connection.abort()
 
 
-def _source_of(address: str) -> object:
+def _rate_limit_key(address: str) -> object:
     """Return a rate-limiting key that a client can't choose freely: its IPv4 address, or its IPv6 /64 prefix."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     return ip if ip.version == 4 else int(ip) >> 64
 
 
-def _reason_of(error: OSError) -> str:
+def _describe_handshake_error(error: OSError) -> str:
     """Describe a handshake error without including any client-supplied text."""
     if isinstance(error, ssl.SSLError):
         return error.reason or type(error).__name__
@@ -292,21 +301,21 @@ async def _listen(host: str, port: int) -> list[socket.socket]:
         OSError: none of the addresses is local, or the port is in use on one of them.
     """
     loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     listeners: list[socket.socket] = []
-    problem = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
-    for family, _, _, _, address in dict.fromkeys(found):
+    last_error = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+    for family, _, _, _, address in dict.fromkeys(addresses):
         try:
             listener = socket.create_server(address, family=family, backlog=_BACKLOG)
         except OSError as error:
-            problem = OSError(error.errno, os.strerror(error.errno or 0))
+            last_error = OSError(error.errno, os.strerror(error.errno or 0))
             if error.errno in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}:
                 continue  # e.g. ::1 for localhost on a machine without IPv6
-            for taken in listeners:
-                taken.close()
-            raise problem from None
+            for opened in listeners:
+                opened.close()
+            raise last_error from None
         listener.setblocking(False)
         listeners.append(listener)
     if not listeners:
-        raise problem
+        raise last_error
     return listeners

@@ -11,16 +11,16 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.mesh.client import OutboundMessage, PeerClient
-from appliance.mesh.dialer import TlsDialler
-from appliance.mesh.headers import label_of
-from appliance.mesh.server import OnMessage, Server, Spool, Wants
+from appliance.mesh.dialer import TlsDialer
+from appliance.mesh.headers import build_headers
+from appliance.mesh.server import MessageFilter, OnMessage, Server, Spool
 from appliance.mesh.stream_manager import StreamManager
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage, Revocations
-from appliance.protocol.versioning import fitted, is_known
+from appliance.protocol.versioning import downgrade_to, is_supported
 
 _log = logging.getLogger(__name__)
-_DRAIN_S = 1.0
+_DRAIN_TIMEOUT_S = 1.0
 
 
 class HttpMesh:
@@ -52,55 +52,57 @@ class HttpMesh:
         max_message_bytes: int,
         on_message: OnMessage,
         clock: Clock = system_clock,
-        wants: Wants | None = None,
+        wants: MessageFilter | None = None,
         spool: Spool | None = None,
         cluster: str = "",
     ) -> None:
         self._node = node
-        self._me = members[node]
+        self._own_member = members[node]
         self._identity = identity
         self._on_message = on_message
         self._server = Server(members, max_message_bytes, on_message, clock, wants=wants, spool=spool)
-        self._dialler = TlsDialler(identity)
-        self.lanes = StreamManager(node, cluster, self._dialler, self._server.complaints, self._server.serve)
+        self._dialer = TlsDialer(identity)
+        self.streams = StreamManager(node, cluster, self._dialer, self._server.fault_log, self._server.serve)
         self._tls = identity.client_context()
-        self._tls_to_revoked = identity.client_context(takes_revoked=True)
+        self._tls_allow_revoked = identity.client_context(allow_revoked=True)
         self._max_message_bytes = max_message_bytes
-        self._links: dict[NodeName, PeerClient] = {}
+        self._clients: dict[NodeName, PeerClient] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._begins_with = members
-        self.level = 1
+        self._initial_members = members
+        self.protocol_version = 1
 
     async def __aenter__(self) -> Self:
         """Start the server and the clients. Raises OperatorError, naming the config key, if it can't listen."""
         tls = self._identity.server_context()
-        await self._server.start(self._node, self._me.host, self._me.mesh_port, tls, self.lanes)
-        self.lanes.set_members(self._begins_with)
-        self.set_members(self._begins_with)
+        await self._server.start(self._node, self._own_member.host, self._own_member.mesh_port, tls, self.streams)
+        self.streams.set_members(self._initial_members)
+        self.set_members(self._initial_members)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         """Drain the queues of reachable peers for up to a second, then close. Takes about two seconds at most."""
         try:
-            async with asyncio.timeout(_DRAIN_S):
-                await asyncio.gather(*(link.drained() for link in self._links.values()))
+            async with asyncio.timeout(_DRAIN_TIMEOUT_S):
+                await asyncio.gather(*(client.drained() for client in self._clients.values()))
         except TimeoutError:
             _log.info("mesh: closing with unsent messages")
-        for link in self._links.values():
-            self._close(link)
+        for client in self._clients.values():
+            self._close_client(client)
         await asyncio.gather(*self._closing)
-        await self.lanes.close()
+        await self.streams.close()
         await self._server.stop()
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         """Update the membership: connect to these nodes, and accept messages only from them."""
         self._server.set_members(members)
-        for peer, link in list(self._links.items()):
-            if link.member != members.get(peer):  # removed, or its address has changed
-                self._close(self._links.pop(peer))
-        for peer in sorted(members.keys() - self._links.keys() - {self._node}):
-            link = self._links[peer] = PeerClient(peer, members[peer], self._tls, self._max_message_bytes, self.lanes)
-            link.open()
+        for peer, client in list(self._clients.items()):
+            if client.member != members.get(peer):  # removed, or its address has changed
+                self._close_client(self._clients.pop(peer))
+        for peer in sorted(members.keys() - self._clients.keys() - {self._node}):
+            client = self._clients[peer] = PeerClient(
+                peer, members[peer], self._tls, self._max_message_bytes, self.streams
+            )
+            client.open()
 
     def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
         """Switch to a new certificate or trust store.
@@ -110,21 +112,21 @@ class HttpMesh:
         """
         self._identity = identity
         self._tls = identity.client_context()
-        self._tls_to_revoked = identity.client_context(takes_revoked=True)
+        self._tls_allow_revoked = identity.client_context(allow_revoked=True)
         self._server.set_tls(identity.server_context())
-        for link in self._links.values():
-            link.set_tls(self._tls)
-        self._dialler.set_identity(identity)
-        self._server.drop(revoked)
-        self.lanes.prove(revoked)
+        for client in self._clients.values():
+            client.set_tls(self._tls)
+        self._dialer.set_identity(identity)
+        self._server.abort_connections(revoked)
+        self.streams.reauthenticate(revoked)
 
     @property
     def serials(self) -> dict[NodeName, int]:
         """The serial number of the certificate that each peer last connected with."""
         return self._server.serials
 
-    def _close(self, link: PeerClient) -> None:
-        task = asyncio.get_running_loop().create_task(link.close())
+    def _close_client(self, client: PeerClient) -> None:
+        task = asyncio.get_running_loop().create_task(client.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
@@ -134,67 +136,69 @@ class HttpMesh:
         The optional callback runs on the event loop if the peer was unreachable or turned this node away. It does not
         run for a message that was dropped on queue overflow, or whose peer is no longer a member.
         """
-        if not is_known(message, self.level):
+        if not is_supported(message, self.protocol_version):
             return
         if peer == self._node:
-            self._hand_to_self(fitted(message, self.level))
-        elif (link := self._links.get(peer)) is not None:  # messages to former members are dropped
-            link.put(self._parcel(message, undelivered))
+            self._send_to_self(downgrade_to(message, self.protocol_version))
+        elif (client := self._clients.get(peer)) is not None:  # messages to former members are dropped
+            client.put(self._encode(message, undelivered))
 
     def broadcast(self, message: MeshMessage, *, to: Collection[NodeName] | None = None) -> None:
         """Queue a message for all peers, or for those in ``to``. It is encoded once, and the queues share the bytes."""
-        if not is_known(message, self.level):
+        if not is_supported(message, self.protocol_version):
             return
-        parcel = self._parcel(message)
-        for peer, link in self._links.items():
+        outbound = self._encode(message)
+        for peer, client in self._clients.items():
             if to is None or peer in to:
-                link.put(parcel)
+                client.put(outbound)
 
-    def _parcel(self, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> OutboundMessage:
+    def _encode(self, message: MeshMessage, on_failure: Callable[[], None] | None = None) -> OutboundMessage:
         """Encode a message. Revoked nodes receive only the CRL, so that they learn why they are being rejected."""
-        tls = self._tls_to_revoked if isinstance(message, Revocations) else None
-        return OutboundMessage(label_of(message).headers, encode_parts(fitted(message, self.level)), undelivered, tls)
+        tls = self._tls_allow_revoked if isinstance(message, Revocations) else None
+        return OutboundMessage(
+            build_headers(message).headers, encode_parts(downgrade_to(message, self.protocol_version)), on_failure, tls
+        )
 
     @property
-    def ways(self) -> dict[NodeName, str]:
+    def routes(self) -> dict[NodeName, str]:
         """The route to each peer (``direct``, ``it dials us``, ``through node1``), or the reason why there is none."""
-        return self.lanes.ways_by_peer
+        return self.streams.routes
 
     @property
-    def protocols(self) -> Mapping[NodeName, int]:
+    def peer_protocols(self) -> Mapping[NodeName, int]:
         """The protocol version that each peer last announced, whether or not it is connected."""
-        return self.lanes.protocols
+        return self.streams.protocols
 
     @property
-    def twins(self) -> Collection[NodeName]:
+    def duplicate_identities(self) -> Collection[NodeName]:
         """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
-        return self.lanes.twins
+        return self.streams.duplicate_nodes
 
     @property
     def peers(self) -> Collection[NodeName]:
         """All other members."""
-        return self._links.keys()
+        return self._clients.keys()
 
     @property
     def unreachable(self) -> dict[NodeName, str]:
         """The peers that the last message failed to reach, each with the reason."""
-        return {peer: link.problem for peer, link in self._links.items() if link.problem}
+        return {peer: client.last_error for peer, client in self._clients.items() if client.last_error}
 
     @property
     def lost(self) -> dict[NodeName, int]:
         """The number of undelivered messages per peer, because it was down or its queue overflowed."""
-        return {peer: link.failed + link.dropped for peer, link in self._links.items()}
+        return {peer: client.failed + client.dropped for peer, client in self._clients.items()}
 
     @property
-    def held_back(self) -> dict[NodeName, int]:
+    def throttled(self) -> dict[NodeName, int]:
         """The number of messages per peer that were delayed or rejected for exceeding its rate limit."""
-        return dict(self._server.held_back)
+        return dict(self._server.throttled)
 
-    def _hand_to_self(self, message: MeshMessage) -> None:
+    def _send_to_self(self, message: MeshMessage) -> None:
         """Deliver in a later loop iteration, so that the sender is never re-entered before its call returns."""
-        asyncio.get_running_loop().call_soon(self._take_own, message)
+        asyncio.get_running_loop().call_soon(self._deliver_to_self, message)
 
-    def _take_own(self, message: MeshMessage) -> None:
+    def _deliver_to_self(self, message: MeshMessage) -> None:
         try:
             self._on_message(self._node, message)
         except RemoteError as error:

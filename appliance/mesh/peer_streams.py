@@ -15,14 +15,14 @@ import msgspec
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName
-from appliance.mesh.limits import REFUSED_S, Limits, PeerQuota
-from appliance.mesh.stream import GREETED_WITHIN_S, ConsensusStream, FrameKind, Hello, read_hello, read_names
-from appliance.protocol.versioning import PROTOCOL
+from appliance.mesh.limits import BAN_DURATION_S, PeerQuota, RateLimits
+from appliance.mesh.stream import HELLO_TIMEOUT_S, ConsensusStream, FrameKind, Hello, decode_hello, decode_keepalive
+from appliance.protocol.versioning import PROTOCOL_VERSION
 
-WITHIN_S = 60.0
-RETURNS = 3
+DUPLICATE_WINDOW_S = 60.0
+DUPLICATE_THRESHOLD = 3
 """The number of reappearances of an earlier boot ID, within the window, that indicates a duplicate."""
-_REMEMBERED = 8
+_MAX_BOOT_IDS = 8
 
 
 class DuplicateNodeDetector:
@@ -33,82 +33,84 @@ class DuplicateNodeDetector:
     """
 
     def __init__(self) -> None:
-        self._starts: deque[bytes] = deque(maxlen=_REMEMBERED)
+        self._boot_ids: deque[bytes] = deque(maxlen=_MAX_BOOT_IDS)
         self._latest = b""
-        self._returns: deque[Monotonic] = deque(maxlen=RETURNS)
+        self._reappearances: deque[Monotonic] = deque(maxlen=DUPLICATE_THRESHOLD)
 
-    def heard(self, start: bytes, now: Monotonic) -> bool:
+    def record(self, boot_id: bytes, now: Monotonic) -> bool:
         """Record the boot ID of a new stream. Return whether it is unknown, i.e. the peer has restarted."""
-        is_new = start not in self._starts
+        is_new = boot_id not in self._boot_ids
         if is_new:
-            self._starts.append(start)
-        elif start != self._latest:
-            self._returns.append(now)
-        self._latest = start
+            self._boot_ids.append(boot_id)
+        elif boot_id != self._latest:
+            self._reappearances.append(now)
+        self._latest = boot_id
         return is_new
 
-    def run_twice(self, now: Monotonic) -> bool:
+    def is_duplicate(self, now: Monotonic) -> bool:
         """Return whether two processes have recently connected under this identity."""
-        return len(self._returns) == RETURNS and now - self._returns[0] < WITHIN_S
+        return len(self._reappearances) == DUPLICATE_THRESHOLD and now - self._reappearances[0] < DUPLICATE_WINDOW_S
 
 
-GIVE_WAY_S = 1.0
+TAKEOVER_DELAY_S = 1.0
 """Each side opens one stream. If the peer has not opened its own after this time, this node opens both."""
-AGAIN_AFTER_S = 0.1, 1.0
+BACKOFF_RANGE_S = 0.1, 1.0
 """The initial and the maximum backoff between connection attempts."""
-CLOSED_FOR_S = 30.0
+REDIAL_INTERVAL_S = 30.0
 """The interval for redialing a peer that accepts no connections from here but is reachable by another route."""
-RENEWED_EVERY_S = 3600.0
+RENEW_INTERVAL_S = 3600.0
 """Streams are replaced at this age: a new handshake confirms that both certificates are still valid."""
-SETTLED_S = 5.0
+STABLE_AFTER_S = 5.0
 """The backoff is reset only if a stream stayed open for this long."""
-_UNGREETED = 4
-_THIRDS = 2
+_MAX_PENDING_STREAMS = 4
+_MAX_RELAY_ATTEMPTS = 2
 """The number of relay nodes tried per attempt."""
 
-LIMITS = Limits(messages_per_s=500.0, messages_at_once=10_000.0, bytes_per_s=8.0 * 2**20, bytes_at_once=64.0 * 2**20)
+STREAM_RATE_LIMITS = RateLimits(
+    messages_per_s=500.0, messages_at_once=10_000.0, bytes_per_s=8.0 * 2**20, bytes_at_once=64.0 * 2**20
+)
 """Shared by both streams. A leader sends about 20 frames per second, and more only to a lagging follower."""
 
 
-class Owner(Protocol):
+class PeerStreamsHost(Protocol):
     """The services and callbacks that ``PeerStreams`` needs from its node."""
 
     @property
-    def start(self) -> bytes:
+    def boot_id(self) -> bytes:
         """The random ID of this start of the node (``Hello``)."""
 
     @property
     def cluster(self) -> str:
         """The cluster name in this node's configuration."""
 
-    def dialled_by(self) -> frozenset[NodeName]:
+    def dialed_by(self) -> frozenset[NodeName]:
         """Return the peers that dial this node."""
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
         """Return the members that can relay to a peer, in an order that differs for each pair of nodes."""
 
-    async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
+    async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a direct stream. Raises OSError."""
 
-    async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
+    async def dial_via_relay(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a stream through a relay node. Raises OSError."""
 
-    def explain(self, peer: NodeName, error: BaseException) -> str:
+    def describe_error(self, peer: NodeName, error: BaseException) -> str:
         """Describe a connection failure for the operator."""
 
-    def met(self, peer: NodeName) -> None:
+    def on_connected(self, peer: NodeName) -> None:
         """Handle the opening of the first stream to a peer."""
 
-    def parted(self, peer: NodeName) -> None:
+    def on_disconnected(self, peer: NodeName) -> None:
         """Handle the close of the last stream to a peer."""
 
-    def heard(self, peer: NodeName, content: bytes) -> None:
+    def on_message(self, peer: NodeName, content: bytes) -> None:
         """Handle a consensus message from a peer."""
 
-    def called(self, peer: NodeName, content: bytes) -> None:
+    def on_dial_back_request(self, peer: NodeName, content: bytes) -> None:
         """Handle a peer's request to be dialed back. Raises RemoteError."""
 
-    def at_fault(self, peer: NodeName, reason: str) -> None:
+    def on_protocol_error(self, peer: NodeName, reason: str) -> None:
         """Handle a protocol violation by a peer."""
 
 
@@ -121,25 +123,25 @@ class PeerStreams:
         dialed_by: the members that dial the peer, as reported by the peer.
     """
 
-    def __init__(self, me: NodeName, peer: NodeName, owner: Owner) -> None:
+    def __init__(self, node: NodeName, peer: NodeName, host: PeerStreamsHost) -> None:
         self.peer = peer
-        self.problem = ""
+        self.dial_error = ""
         self.protocol: int | None = None
-        self.dialled_by: frozenset[NodeName] = frozenset()
-        self._owner = owner
-        self._own = int(me > peer)
+        self.dialed_by: frozenset[NodeName] = frozenset()
+        self._host = host
+        self._own_slot = int(node > peer)
         self._loop = asyncio.get_running_loop()
-        self._lanes: dict[int, ConsensusStream] = {}
-        self._ungreeted: list[ConsensusStream] = []
+        self._streams: dict[int, ConsensusStream] = {}
+        self._pending: list[ConsensusStream] = []
         self._vacant_since = dict.fromkeys((0, 1), self._loop.time())
-        self._again_at = self._dial_at = -math.inf
-        self._pause_s = AGAIN_AFTER_S[0]
-        self._allowance = PeerQuota(LIMITS, self._now())
-        self._proven_since = -math.inf
-        self._twins = DuplicateNodeDetector()
-        self._called_twin_at = -math.inf
-        self._news = asyncio.Event()
-        self._task = self._loop.create_task(self._keep(), name=f"streams to {peer}")
+        self._retry_at = self._dial_at = -math.inf
+        self._backoff_s = BACKOFF_RANGE_S[0]
+        self._quota = PeerQuota(STREAM_RATE_LIMITS, self._now())
+        self._renew_requested_at = -math.inf
+        self._duplicate_detector = DuplicateNodeDetector()
+        self._duplicate_reported_at = -math.inf
+        self._wakeup = asyncio.Event()
+        self._task = self._loop.create_task(self._maintain(), name=f"streams to {peer}")
 
     def _now(self) -> Monotonic:
         return Monotonic(self._loop.time())
@@ -147,211 +149,213 @@ class PeerStreams:
     # --- state -------------------------------------------------------------------------------------------------------
 
     @property
-    def lanes(self) -> list[ConsensusStream]:
+    def streams(self) -> list[ConsensusStream]:
         """The open streams, direct ones first."""
-        return sorted(self._lanes.values(), key=lambda lane: bool(lane.through))
+        return sorted(self._streams.values(), key=lambda stream: bool(stream.via))
 
     @property
     def is_direct(self) -> bool:
         """Whether at least one stream is not relayed."""
-        return any(not lane.through for lane in self._lanes.values())
+        return any(not stream.via for stream in self._streams.values())
 
     @property
     def dials_us(self) -> bool:
         """Whether the peer has opened its own stream by dialing this node directly."""
-        theirs = self._lanes.get(1 - self._own)
-        return theirs is not None and not theirs.through and not theirs.opened_here
+        peer_stream = self._streams.get(1 - self._own_slot)
+        return peer_stream is not None and not peer_stream.via and not peer_stream.is_outbound
 
     @property
-    def way(self) -> str:
+    def route(self) -> str:
         """The route to the peer, or the reason why there is none. The route strings are part of the status API."""
-        if not self._lanes:
-            return self.problem or "not reached yet"
-        through = sorted({lane.through for lane in self._lanes.values()})
-        if all(through):
-            return f"through {' and '.join(through)}"
-        return "it dials us" if self.problem else "direct"
+        if not self._streams:
+            return self.dial_error or "not reached yet"
+        relays = sorted({stream.via for stream in self._streams.values()})
+        if all(relays):
+            return f"through {' and '.join(relays)}"
+        return "it dials us" if self.dial_error else "direct"
 
     @property
-    def runs_twice(self) -> bool:
+    def is_duplicate(self) -> bool:
         """Whether two processes use the peer's identity."""
-        return self._twins.run_twice(self._now())
+        return self._duplicate_detector.is_duplicate(self._now())
 
     @property
-    def hears_twins(self) -> bool:
+    def reports_us_duplicate(self) -> bool:
         """Whether the peer recently reported that two processes use this node's identity."""
-        return self._loop.time() < self._called_twin_at + WITHIN_S
+        return self._loop.time() < self._duplicate_reported_at + DUPLICATE_WINDOW_S
 
     def send(self, kind: FrameKind, content: bytes) -> None:
         """Send on both streams, so that a lost packet delays only one copy. Raft tolerates duplicates."""
-        for lane in self._lanes.values():
-            lane.send(kind, content)
+        for stream in self._streams.values():
+            stream.send(kind, content)
 
-    def call(self, content: bytes) -> None:
+    def request_dial_back(self, content: bytes) -> None:
         """Ask the peer to dial this node. Uses only one stream, because a ticket is single-use."""
-        self.lanes[0].send(FrameKind.CALL, content)
+        self.streams[0].send(FrameKind.DIAL_BACK, content)
 
     # --- stream lifecycle --------------------------------------------------------------------------------------------
 
-    def accept(self, through: NodeName = "") -> ConsensusStream | None:
+    def accept(self, via: NodeName = "") -> ConsensusStream | None:
         """Return the local end of an inbound stream, or None while the peer is banned for flooding."""
-        if self._allowance.refused_s(self._now()):
+        if self._quota.ban_remaining_s(self._now()):
             return None
-        if len(self._ungreeted) == _UNGREETED:
-            self._ungreeted[0].end()
-        lane = ConsensusStream(self, through=through)
-        self._ungreeted.append(lane)
-        return lane
+        if len(self._pending) == _MAX_PENDING_STREAMS:
+            self._pending[0].abort()
+        stream = ConsensusStream(self, via=via)
+        self._pending.append(stream)
+        return stream
 
-    def cut(self, serials: frozenset[int] | None = None) -> None:
+    def abort_streams(self, serials: frozenset[int] | None = None) -> None:
         """Abort the streams on which the peer presented one of these certificates, or all streams if None."""
-        for lane in [*self._lanes.values(), *self._ungreeted]:
-            if serials is None or lane.serial in serials:
-                lane.end()
+        for stream in [*self._streams.values(), *self._pending]:
+            if serials is None or stream.serial in serials:
+                stream.abort()
 
     def renew(self) -> None:
         """Reopen the streams that this node dialed, because one of the two certificates may have become invalid."""
-        self._proven_since = self._loop.time()
-        self._news.set()
+        self._renew_requested_at = self._loop.time()
+        self._wakeup.set()
 
     async def close(self) -> None:
         """Close all streams permanently."""
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
-        self.cut()
+        self.abort_streams()
 
-    def lost(self, lane: ConsensusStream, reason: BaseException | None) -> None:
+    def on_closed(self, stream: ConsensusStream, reason: BaseException | None) -> None:
         """Handle the close of a stream (``StreamOwner``)."""
-        if lane in self._ungreeted:
-            self._ungreeted.remove(lane)
+        if stream in self._pending:
+            self._pending.remove(stream)
         if isinstance(reason, RemoteError):
-            self._owner.at_fault(self.peer, reason.reason)
-        if lane.slot is not None and self._lanes.get(lane.slot) is lane:
-            del self._lanes[lane.slot]
-            self._vacant_since[lane.slot] = self._loop.time()
-            if self._loop.time() >= lane.made_at + SETTLED_S:
-                self._pause_s, self._again_at = AGAIN_AFTER_S[0], -math.inf
-            if not self._lanes:
-                self._owner.parted(self.peer)
-        self._news.set()
+            self._host.on_protocol_error(self.peer, reason.reason)
+        if stream.slot is not None and self._streams.get(stream.slot) is stream:
+            del self._streams[stream.slot]
+            self._vacant_since[stream.slot] = self._loop.time()
+            if self._loop.time() >= stream.created_at + STABLE_AFTER_S:
+                self._backoff_s, self._retry_at = BACKOFF_RANGE_S[0], -math.inf
+            if not self._streams:
+                self._host.on_disconnected(self.peer)
+        self._wakeup.set()
 
     # --- frames ------------------------------------------------------------------------------------------------------
 
-    def heard(self, lane: ConsensusStream, kind: int, content: bytes) -> None:
+    def on_frame(self, stream: ConsensusStream, kind: int, content: bytes) -> None:
         """Dispatch a received frame (``StreamOwner``)."""
-        if not lane.greeting.done():
+        if not stream.handshake.done():
             if kind != FrameKind.HELLO:
                 raise RemoteError("opened a consensus stream without a valid HELLO frame")
-            self._greeted(lane, read_hello(content))
+            self._on_hello(stream, decode_hello(content))
         elif kind == FrameKind.CONSENSUS:
-            self._owner.heard(self.peer, content)
-        elif kind == FrameKind.CALL:
-            self._owner.called(self.peer, content)
-        elif kind == FrameKind.ALIVE:
-            self.dialled_by = read_names(content)
-        elif kind == FrameKind.TWICE:
-            self._called_twin_at = self._loop.time()
+            self._host.on_message(self.peer, content)
+        elif kind == FrameKind.DIAL_BACK:
+            self._host.on_dial_back_request(self.peer, content)
+        elif kind == FrameKind.KEEPALIVE:
+            self.dialed_by = decode_keepalive(content)
+        elif kind == FrameKind.DUPLICATE:
+            self._duplicate_reported_at = self._loop.time()
 
-    def pace(self, size: int, frames: int) -> float:
+    def throttle(self, size: int, frames: int) -> float:
         """Charge received data to the peer's quota (``StreamOwner``)."""
         now = self._now()
-        wait_s = self._allowance.spend_received(size, now, messages=frames)
-        if self._allowance.refused_s(now):
-            raise RemoteError(f"is flooding this node with consensus messages; rejecting it for {REFUSED_S:g} s")
+        wait_s = self._quota.spend_received(size, now, messages=frames)
+        if self._quota.ban_remaining_s(now):
+            raise RemoteError(f"is flooding this node with consensus messages; rejecting it for {BAN_DURATION_S:g} s")
         return wait_s
 
-    def hello(self, slot: int) -> bytes:
+    def hello_payload(self, slot: int) -> bytes:
         """Return the payload of a ``HELLO`` frame (``StreamOwner``)."""
-        return msgspec.msgpack.encode(Hello(PROTOCOL, self._owner.start, slot, self._owner.cluster))
+        return msgspec.msgpack.encode(Hello(PROTOCOL_VERSION, self._host.boot_id, slot, self._host.cluster))
 
-    def alive(self) -> bytes:
+    def keepalive_payload(self) -> bytes:
         """Return the payload of a ``KEEPALIVE`` frame (``StreamOwner``)."""
-        return msgspec.msgpack.encode(sorted(self._owner.dialled_by()))
+        return msgspec.msgpack.encode(sorted(self._host.dialed_by()))
 
-    def _greeted(self, lane: ConsensusStream, hello: Hello) -> None:
-        if lane.opened_here:
-            if hello.slot != lane.slot:
+    def _on_hello(self, stream: ConsensusStream, hello: Hello) -> None:
+        if stream.is_outbound:
+            if hello.slot != stream.slot:
                 raise RemoteError("replied with a HELLO frame for the wrong stream")
         else:
-            self._ungreeted.remove(lane)
-            lane.slot = hello.slot
-            lane.send(FrameKind.HELLO, self.hello(hello.slot))
-        if hello.cluster != self._owner.cluster:
-            raise RemoteError(f"has the cluster name {hello.cluster}, but this cluster is {self._owner.cluster}")
-        lane.greeting.set_result(None)
+            self._pending.remove(stream)
+            stream.slot = hello.slot
+            stream.send(FrameKind.HELLO, self.hello_payload(hello.slot))
+        if hello.cluster != self._host.cluster:
+            raise RemoteError(f"has the cluster name {hello.cluster}, but this cluster is {self._host.cluster}")
+        stream.handshake.set_result(None)
         self.protocol = hello.protocol
-        if self._twins.heard(hello.start, self._now()):
+        if self._duplicate_detector.record(hello.start, self._now()):
             self._dial_at = -math.inf  # the peer has restarted, so dialing it may work now
-        if self.runs_twice:
-            lane.send(FrameKind.TWICE)
-        is_first, former = not self._lanes, self._lanes.get(hello.slot)
-        self._lanes[hello.slot] = lane
-        if former is not None:
-            former.end()
-        lane.send(FrameKind.ALIVE, self.alive())
-        self._news.set()
+        if self.is_duplicate:
+            stream.send(FrameKind.DUPLICATE)
+        is_first, previous = not self._streams, self._streams.get(hello.slot)
+        self._streams[hello.slot] = stream
+        if previous is not None:
+            previous.abort()
+        stream.send(FrameKind.KEEPALIVE, self.keepalive_payload())
+        self._wakeup.set()
         if is_first:
-            self._owner.met(self.peer)
+            self._host.on_connected(self.peer)
 
     # --- dialing -----------------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _maintain(self) -> None:
         """Open missing streams and replace old ones as they become due."""
         while True:
-            due, slot = min((self._due(slot), slot) for slot in (0, 1))
+            due, slot = min((self._next_open_time(slot), slot) for slot in (0, 1))
             if due > self._loop.time():
-                self._news.clear()
+                self._wakeup.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(None if due == math.inf else due):
-                        await self._news.wait()
+                        await self._wakeup.wait()
                 continue
             await self._open(slot)
-            self._again_at = self._loop.time() + self._pause_s
-            self._pause_s = min(2 * self._pause_s, AGAIN_AFTER_S[1])
+            self._retry_at = self._loop.time() + self._backoff_s
+            self._backoff_s = min(2 * self._backoff_s, BACKOFF_RANGE_S[1])
 
-    def _due(self, slot: int) -> float:
+    def _next_open_time(self, slot: int) -> float:
         """Return the time at which this node should open the stream in ``slot``."""
-        lane, is_own = self._lanes.get(slot), slot == self._own
-        if lane is None:
-            due = self._vacant_since[slot] + (0.0 if is_own else GIVE_WAY_S)
-            if self.problem and (not is_own or self.is_direct):
+        stream, is_own = self._streams.get(slot), slot == self._own_slot
+        if stream is None:
+            due = self._vacant_since[slot] + (0.0 if is_own else TAKEOVER_DELAY_S)
+            if self.dial_error and (not is_own or self.is_direct):
                 due = max(due, self._dial_at)
-        elif lane.through:
+        elif stream.via:
             due = self._dial_at
-        elif lane.opened_here:
-            due = lane.made_at + RENEWED_EVERY_S if lane.made_at >= self._proven_since else -math.inf
+        elif stream.is_outbound:
+            due = stream.created_at + RENEW_INTERVAL_S if stream.created_at >= self._renew_requested_at else -math.inf
         else:  # opened by the peer; periodically check whether it can be dialed too
-            due = self._dial_at if is_own and self.problem else math.inf
-        return max(due, self._again_at)
+            due = self._dial_at if is_own and self.dial_error else math.inf
+        return max(due, self._retry_at)
 
     async def _open(self, slot: int) -> None:
-        if not self.problem or self._loop.time() >= self._dial_at:
-            self.problem = await self._try(ConsensusStream(self, slot=slot), self._owner.dial)
+        if not self.dial_error or self._loop.time() >= self._dial_at:
+            self.dial_error = await self._try_open(ConsensusStream(self, slot=slot), self._host.dial)
             # If there is no stream at all, retry after the normal backoff.
-            self._dial_at = self._loop.time() + (CLOSED_FOR_S if self._lanes else 0.0)
-        if not self.problem or slot != self._own or self.is_direct:
+            self._dial_at = self._loop.time() + (REDIAL_INTERVAL_S if self._streams else 0.0)
+        if not self.dial_error or slot != self._own_slot or self.is_direct:
             return
-        thirds, lane = self._owner.relays_to(self.peer), self._lanes.get(slot)
+        relays, stream = self._host.relays_to(self.peer), self._streams.get(slot)
         # Route the two streams through different relays if possible, so that either relay may fail.
-        for third in (thirds[slot:] + thirds[:slot])[:_THIRDS]:
-            if lane is not None and lane.through == third:
+        for relay in (relays[slot:] + relays[:slot])[:_MAX_RELAY_ATTEMPTS]:
+            if stream is not None and stream.via == relay:
                 return
-            if not await self._try(ConsensusStream(self, slot=slot, through=third), self._owner.detour):
+            if not await self._try_open(ConsensusStream(self, slot=slot, via=relay), self._host.dial_via_relay):
                 return
 
-    async def _try(self, lane: ConsensusStream, opens: Callable[[NodeName, ConsensusStream], Awaitable[None]]) -> str:
+    async def _try_open(
+        self, stream: ConsensusStream, connect: Callable[[NodeName, ConsensusStream], Awaitable[None]]
+    ) -> str:
         """Open a stream. Return the reason for a failure, or an empty string on success."""
         error: BaseException | None
         try:
-            async with asyncio.timeout(GREETED_WITHIN_S):
-                await opens(self.peer, lane)
+            async with asyncio.timeout(HELLO_TIMEOUT_S):
+                await connect(self.peer, stream)
                 # In TLS 1.3, the client learns only after the handshake that its certificate was rejected.
-                error = await lane.greeting
-                is_refused = isinstance(error, ssl.SSLError | ConnectionResetError)
-        except OSError as problem:  # includes TimeoutError
-            error, is_refused = problem, isinstance(problem, ssl.SSLCertVerificationError)
-            lane.end(problem)
-        if is_refused and not lane.through:
-            self.cut()  # open streams must not mask the fact that new connections are impossible
-        return "" if error is None else self._owner.explain(self.peer, error)
+                error = await stream.handshake
+                is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)
+        except OSError as os_error:  # includes TimeoutError
+            error, is_rejected = os_error, isinstance(os_error, ssl.SSLCertVerificationError)
+            stream.abort(os_error)
+        if is_rejected and not stream.via:
+            self.abort_streams()  # open streams must not mask the fact that new connections are impossible
+        return "" if error is None else self._host.describe_error(self.peer, error)

@@ -20,11 +20,11 @@ from typing import Any, Protocol
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.dialer import Dialler
+from appliance.mesh.dialer import Dialer
 from appliance.mesh.fault_log import PeerFaultLog
-from appliance.pki.identity import PASS, POST
+from appliance.pki.identity import ALPN_HTTP, ALPN_RELAY
 
-_MOST_BYTES = 64 * 1024
+_MAX_BUFFER_BYTES = 64 * 1024
 
 
 class BufferedConnection(asyncio.Protocol):
@@ -36,60 +36,60 @@ class BufferedConnection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport
-        self._content = bytearray()
-        self._news = asyncio.Event()
-        self._is_made = self._is_lost = False
+        self._buffer = bytearray()
+        self._wakeup = asyncio.Event()
+        self._is_established = self._is_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport (asyncio.Protocol)."""
         self.transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
-        self._is_made = True
+        self._is_established = True
         self.data_received(b"")  # with nested TLS, the first bytes can arrive before this call
 
     def data_received(self, data: bytes) -> None:
         """Buffer the bytes, and pause reading when the buffer is full (asyncio.Protocol)."""
-        self._content += data
-        self._news.set()
-        if self._is_made and len(self._content) > _MOST_BYTES:
+        self._buffer += data
+        self._wakeup.set()
+        if self._is_established and len(self._buffer) > _MAX_BUFFER_BYTES:
             self.transport.pause_reading()
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 - asyncio's signature
         """Wake up a waiting reader (asyncio.Protocol)."""
-        self._is_lost = True
-        self._news.set()
+        self._is_closed = True
+        self._wakeup.set()
 
-    async def take(self, count: int) -> bytes:
+    async def read_exactly(self, count: int) -> bytes:
         """Read exactly ``count`` bytes. Raises ConnectionError if the connection closes first."""
-        while len(self._content) < count:
-            if self._is_lost:
+        while len(self._buffer) < count:
+            if self._is_closed:
                 raise ConnectionResetError("closed by the peer")
-            self._news.clear()
-            await self._news.wait()
-        taken = bytes(self._content[:count])
-        del self._content[:count]
-        return taken
+            self._wakeup.clear()
+            await self._wakeup.wait()
+        data = bytes(self._buffer[:count])
+        del self._buffer[:count]
+        return data
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Pass the connection and the buffered bytes to another protocol. Raises ConnectionError if it is closed."""
-        if self._is_lost:
+        if self._is_closed:
             raise ConnectionResetError("closed by the peer")
         transport = self.transport
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         owner = transport.get_protocol()  # the new protocol may have handed it over in turn
-        if self._content and isinstance(owner, asyncio.Protocol):
-            owner.data_received(bytes(self._content))
+        if self._buffer and isinstance(owner, asyncio.Protocol):
+            owner.data_received(bytes(self._buffer))
         transport.resume_reading()
 
 
 TICKET_BYTES = 16
-ANSWER_WITHIN_S = 5.0
-PASSED_ON = 256
+DIAL_BACK_TIMEOUT_S = 5.0
+MAX_RELAYED = 256
 """The maximum number of connections that this node relays at once."""
-_EACH = 64
+_MAX_PER_MEMBER = 64
 """The per-member limit on relayed connections, and on concurrent dial-backs."""
-_THROUGH = b"through"
-_UNHEARD_MS = 30_000
+_RELAYED_FLAG = b"through"
+_USER_TIMEOUT_MS = 30_000
 _TCP_USER_TIMEOUT = 18
 
 Serve = Callable[[BufferedConnection, NodeName], None]
@@ -99,10 +99,10 @@ Serve = Callable[[BufferedConnection, NodeName], None]
 class RelayHost(Protocol):
     """The services that ``Relay`` needs from the stream manager."""
 
-    def place(self, peer: NodeName) -> Member:
+    def get_member(self, peer: NodeName) -> Member:
         """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
 
-    def call(self, peer: NodeName, content: bytes) -> None:
+    def request_dial_back(self, peer: NodeName, content: bytes) -> None:
         """Send ``DIAL_BACK`` to a peer that dials this node. Raises ConnectionError if it does not."""
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
@@ -112,15 +112,15 @@ class RelayHost(Protocol):
 class _Pipe(asyncio.Protocol):
     """Forwards incoming bytes to another transport, with backpressure."""
 
-    def __init__(self, other: asyncio.Transport, ended: Callable[[], None]) -> None:
+    def __init__(self, other: asyncio.Transport, on_closed: Callable[[], None]) -> None:
         self._other = other
-        self._ended = ended
+        self._on_closed = on_closed
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        channel = transport.get_extra_info("socket")
-        if channel is not None:
+        sock = transport.get_extra_info("socket")
+        if sock is not None:
             with contextlib.suppress(OSError):
-                channel.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, _UNHEARD_MS)
+                sock.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, _USER_TIMEOUT_MS)
 
     def data_received(self, data: bytes) -> None:
         self._other.write(data)
@@ -133,7 +133,7 @@ class _Pipe(asyncio.Protocol):
 
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 - asyncio's signature
         self._other.close()
-        self._ended()
+        self._on_closed()
 
 
 class Relay:
@@ -143,21 +143,21 @@ class Relay:
         serve: see ``Serve``.
     """
 
-    def __init__(self, lanes: RelayHost, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
-        self._lanes = lanes
-        self._dialler = dialler
-        self._complaints = complaints
+    def __init__(self, host: RelayHost, dialer: Dialer, fault_log: PeerFaultLog, serve: Serve) -> None:
+        self._host = host
+        self._dialer = dialer
+        self._fault_log = fault_log
         self._serve = serve
-        self._wanted: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
-        self._passed_on: Counter[NodeName] = Counter()
-        self._ends: set[asyncio.Transport] = set()
-        self._answering: Counter[NodeName] = Counter()
+        self._pending_tickets: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
+        self._relayed_count: Counter[NodeName] = Counter()
+        self._relayed_transports: set[asyncio.Transport] = set()
+        self._dial_back_count: Counter[NodeName] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         """Abort all relayed connections and cancel pending dial-backs."""
-        for end in list(self._ends):
-            end.abort()
+        for transport in list(self._relayed_transports):
+            transport.abort()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -167,63 +167,63 @@ class Relay:
     async def open(self, peer: NodeName) -> BufferedConnection:
         """Return a reverse or relayed connection for sending requests to a peer. Raises OSError if both fail."""
         with contextlib.suppress(ConnectionError):
-            return await self._call(peer, secrets.token_bytes(TICKET_BYTES))
-        for third in self._lanes.relays_to(peer):
+            return await self._request_dial_back(peer, secrets.token_bytes(TICKET_BYTES))
+        for relay in self._host.relays_to(peer):
             with contextlib.suppress(OSError):
-                return await self.through(third, peer, POST)
+                return await self.open_via(relay, peer, ALPN_HTTP)
         raise ConnectionRefusedError("no relay to it is available")
 
-    async def through(self, third: NodeName, peer: NodeName, kind: str) -> BufferedConnection:
+    async def open_via(self, relay: NodeName, peer: NodeName, alpn: str) -> BufferedConnection:
         """Return a connection to a peer through the given relay node. Raises OSError."""
         ticket = secrets.token_bytes(TICKET_BYTES)
-        outer, inner = await self._dial(third, ticket, peer), BufferedConnection()
+        outer, inner = await self._dial(relay, ticket, peer), BufferedConnection()
         try:
-            inner.connection_made(await self._dialler.within(outer, inner, kind, peer))
+            inner.connection_made(await self._dialer.start_inner_tls(outer, inner, alpn, peer))
         except BaseException:
             outer.abort()
             raise
         return inner
 
-    async def _call(self, peer: NodeName, ticket: bytes, about: bytes = b"") -> BufferedConnection:
+    async def _request_dial_back(self, peer: NodeName, ticket: bytes, flag: bytes = b"") -> BufferedConnection:
         """Ask a peer to dial this node, and wait for the connection. Raises OSError."""
-        answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
-        self._wanted[ticket] = peer, answer
+        future: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
+        self._pending_tickets[ticket] = peer, future
         try:
-            self._lanes.call(peer, ticket + about)
-            async with asyncio.timeout(ANSWER_WITHIN_S):
-                return await answer
+            self._host.request_dial_back(peer, ticket + flag)
+            async with asyncio.timeout(DIAL_BACK_TIMEOUT_S):
+                return await future
         finally:
-            del self._wanted[ticket]
+            del self._pending_tickets[ticket]
 
     async def _dial(self, to: NodeName, ticket: bytes, peer: NodeName = "") -> asyncio.Transport:
-        transport = await self._dialler.dial(to, self._lanes.place(to), PASS, BufferedConnection())
+        transport = await self._dialer.dial(to, self._host.get_member(to), ALPN_RELAY, BufferedConnection())
         name = peer.encode()
         transport.write(ticket + bytes([len(name)]) + name)
         return transport
 
     # --- dialing back ------------------------------------------------------------------------------------------------
 
-    def called(self, caller: NodeName, content: bytes) -> None:
+    def on_dial_back_request(self, requester: NodeName, content: bytes) -> None:
         """Handle a peer's request to be dialed back. Raises RemoteError if it is malformed or over the limit."""
-        ticket, about = content[:TICKET_BYTES], content[TICKET_BYTES:]
-        if len(ticket) < TICKET_BYTES or about not in {b"", _THROUGH}:
+        ticket, flag = content[:TICKET_BYTES], content[TICKET_BYTES:]
+        if len(ticket) < TICKET_BYTES or flag not in {b"", _RELAYED_FLAG}:
             raise RemoteError("sent a malformed dial-back request")
-        if self._answering[caller] >= _EACH:
+        if self._dial_back_count[requester] >= _MAX_PER_MEMBER:
             raise RemoteError("sent too many dial-back requests")
-        self._answering[caller] += 1
-        task = self._begin(self._answer(ticket, caller, is_passed_on=bool(about)))
-        task.add_done_callback(lambda _: self._answering.subtract([caller]))
+        self._dial_back_count[requester] += 1
+        task = self._spawn(self._dial_back(ticket, requester, is_relayed=bool(flag)))
+        task.add_done_callback(lambda _: self._dial_back_count.subtract([requester]))
 
-    async def _answer(self, ticket: bytes, caller: NodeName, *, is_passed_on: bool) -> None:
-        transport = await self._dial(caller, ticket)
-        held = transport.get_protocol()
-        assert isinstance(held, BufferedConnection)  # noqa: S101 - see _dial
+    async def _dial_back(self, ticket: bytes, requester: NodeName, *, is_relayed: bool) -> None:
+        transport = await self._dial(requester, ticket)
+        connection = transport.get_protocol()
+        assert isinstance(connection, BufferedConnection)  # noqa: S101 - see _dial
         try:
-            if is_passed_on:
+            if is_relayed:
                 inner = BufferedConnection()
-                inner.connection_made(await self._dialler.within(transport, inner, POST, None))
-                held = inner
-            self._serve(held, caller if is_passed_on else "")
+                inner.connection_made(await self._dialer.start_inner_tls(transport, inner, ALPN_HTTP, None))
+                connection = inner
+            self._serve(connection, requester if is_relayed else "")
         except BaseException:
             transport.abort()
             raise
@@ -232,64 +232,66 @@ class Relay:
 
     def accept(self, peer: NodeName, transport: asyncio.Transport) -> None:
         """Accept a connection on which a member will present a ticket."""
-        held = BufferedConnection()
-        transport.set_protocol(held)
-        held.connection_made(transport)
-        task = self._begin(self._receive(peer, held))
+        connection = BufferedConnection()
+        transport.set_protocol(connection)
+        connection.connection_made(transport)
+        task = self._spawn(self._read_ticket(peer, connection))
         task.add_done_callback(lambda done: transport.abort() if done.cancelled() else None)
 
-    async def _receive(self, peer: NodeName, held: BufferedConnection) -> None:
+    async def _read_ticket(self, peer: NodeName, connection: BufferedConnection) -> None:
         try:
-            async with asyncio.timeout(ANSWER_WITHIN_S):
-                ticket = await held.take(TICKET_BYTES)
-                (length,) = await held.take(1)
-                wanted = (await held.take(length)).decode(errors="replace")
-            if wanted:
-                await self._join(peer, held, ticket, wanted)
+            async with asyncio.timeout(DIAL_BACK_TIMEOUT_S):
+                ticket = await connection.read_exactly(TICKET_BYTES)
+                (length,) = await connection.read_exactly(1)
+                target = (await connection.read_exactly(length)).decode(errors="replace")
+            if target:
+                await self._splice(peer, connection, ticket, target)
                 return
-            called, answer = self._wanted.get(ticket, ("", None))
-            if answer is None or answer.done() or called != peer:
-                self._complaints.say(peer, "presented an unknown or expired dial-back ticket")
+            expected_peer, future = self._pending_tickets.get(ticket, ("", None))
+            if future is None or future.done() or expected_peer != peer:
+                self._fault_log.warn(peer, "presented an unknown or expired dial-back ticket")
                 raise ConnectionRefusedError
-            answer.set_result(held)
+            future.set_result(connection)
         except BaseException:
-            held.transport.abort()
+            connection.transport.abort()
             raise
 
-    async def _join(self, peer: NodeName, held: BufferedConnection, ticket: bytes, wanted: NodeName) -> None:
+    async def _splice(self, peer: NodeName, connection: BufferedConnection, ticket: bytes, target: NodeName) -> None:
         """Ask ``target`` to dial back, and splice its connection with that of ``peer``. Raises OSError."""
-        if self._passed_on.total() >= PASSED_ON or self._passed_on[peer] >= _EACH:
-            self._complaints.say(peer, f"exceeded the limit on relayed connections ({_EACH} per member)")
+        if self._relayed_count.total() >= MAX_RELAYED or self._relayed_count[peer] >= _MAX_PER_MEMBER:
+            self._fault_log.warn(peer, f"exceeded the limit on relayed connections ({_MAX_PER_MEMBER} per member)")
             raise ConnectionRefusedError
-        if ticket in self._wanted:
+        if ticket in self._pending_tickets:
             raise ConnectionRefusedError
-        self._passed_on[peer] += 1
-        self._ends.add(held.transport)
+        self._relayed_count[peer] += 1
+        self._relayed_transports.add(connection.transport)
 
-        def ended() -> None:
-            if held.transport in self._ends:
-                self._ends.remove(held.transport)
-                self._passed_on[peer] -= 1
+        def on_closed() -> None:
+            if connection.transport in self._relayed_transports:
+                self._relayed_transports.remove(connection.transport)
+                self._relayed_count[peer] -= 1
 
         try:
-            other = await self._call(wanted, ticket, _THROUGH)
+            other = await self._request_dial_back(target, ticket, _RELAYED_FLAG)
             try:
-                other.hand_over(_Pipe(held.transport, ended))
-                held.hand_over(_Pipe(other.transport, ended))
+                other.hand_over(_Pipe(connection.transport, on_closed))
+                connection.hand_over(_Pipe(other.transport, on_closed))
             except OSError:
                 other.transport.abort()
                 raise
         except BaseException:
-            ended()
+            on_closed()
             raise
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        async def quietly() -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        async def ignore_os_errors() -> None:
             with contextlib.suppress(OSError):  # the requesting side retries, possibly through another relay
-                await work
+                await coroutine
 
-        task = asyncio.get_running_loop().create_task(quietly())
+        task = asyncio.get_running_loop().create_task(ignore_os_errors())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: work.close())  # a task cancelled before it starts never awaits the coroutine
+        task.add_done_callback(
+            lambda _: coroutine.close()
+        )  # a task cancelled before it starts never awaits the coroutine
         return task

@@ -19,24 +19,30 @@ from aiohttp import web
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic, NodeName
-from appliance.mesh.client import MESSAGES_PATH, time_allowed_s
-from appliance.mesh.fault_log import STRANGERS, THIS_NODE, PeerFaultLog
-from appliance.mesh.headers import LONG_TYPES, SHORT_MESSAGE_BYTES, MessageHeaders, label_of, read_label
-from appliance.mesh.limits import REFUSED_S, EvictingSet, PeerQuota, limits_of
+from appliance.mesh.client import MESSAGES_PATH, transfer_timeout_s
+from appliance.mesh.fault_log import THIS_NODE, UNAUTHENTICATED, PeerFaultLog
+from appliance.mesh.headers import (
+    LARGE_MESSAGE_TYPES,
+    MAX_SMALL_MESSAGE_BYTES,
+    MessageHeaders,
+    build_headers,
+    parse_headers,
+)
+from appliance.mesh.limits import BAN_DURATION_S, EvictingSet, PeerQuota, compute_rate_limits
 from appliance.mesh.listener import Connection, TlsAcceptor
 from appliance.mesh.relay import BufferedConnection
 from appliance.mesh.stream_manager import StreamManager
-from appliance.pki.identity import LANE
+from appliance.pki.identity import ALPN_STREAM
 from appliance.protocol.messages import MeshMessage, decode_mesh
 
-LONG_BYTES = 16 * 1024 * 1024
+SPOOL_THRESHOLD_BYTES = 16 * 1024 * 1024
 """Messages of at least this size are spooled to a file."""
 
 
 class BodyFile(Protocol):
     """A private temporary file that is deleted once it is unreferenced."""
 
-    def write(self, part: bytes) -> None:
+    def write(self, chunk: bytes) -> None:
         """Append a chunk. Blocks; raises StateError."""
 
     def content(self) -> memoryview:
@@ -47,25 +53,25 @@ Spool = Callable[[], BodyFile]
 """Creates a ``BodyFile``. Blocks; raises StateError."""
 
 
-class Body:
+class BodyBuffer:
     """The buffer for a request body of known length, in memory or in a file."""
 
     def __init__(self, length: int, spool: Spool | None) -> None:
         """If ``spool`` is None, the body stays in memory regardless of its length."""
-        self._spool = spool if length >= LONG_BYTES else None
+        self._spool = spool if length >= SPOOL_THRESHOLD_BYTES else None
         self._file: BodyFile | None = None
         self._memory = memoryview(bytearray(length if self._spool is None else 0))
         self._filled = 0
 
-    async def write(self, part: bytes) -> None:
+    async def write(self, chunk: bytes) -> None:
         """Append a chunk. Raises StateError."""
         if self._spool is None:
-            self._memory[self._filled : self._filled + len(part)] = part
-            self._filled += len(part)
+            self._memory[self._filled : self._filled + len(chunk)] = chunk
+            self._filled += len(chunk)
             return
         if self._file is None:
             self._file = await asyncio.to_thread(self._spool)
-        await asyncio.to_thread(self._file.write, part)
+        await asyncio.to_thread(self._file.write, chunk)
 
     def content(self) -> memoryview:
         """Return the body, which must be complete. Raises StateError."""
@@ -73,13 +79,13 @@ class Body:
 
 
 _log = logging.getLogger(__name__)
-_CONNECTIONS_PER_MEMBER = 4
+_MAX_CONNECTIONS_PER_MEMBER = 4
 """A member normally has one, and briefly two when it restarts. Above the limit, its oldest is closed."""
-_STOP_S = 1.0
+_STOP_TIMEOUT_S = 1.0
 _LINGER_S = 1.0
 
 OnMessage = Callable[[NodeName, MeshMessage], None]
-Wants = Callable[[NodeName, MessageHeaders], str | None]
+MessageFilter = Callable[[NodeName, MessageHeaders], str | None]
 """Filters a message by its sender and headers. Returns None to accept it, or a reason for the debug log to ignore it.
 
 An ignored message is still read in full, and gets the same response as an accepted one: an early response would cost
@@ -87,7 +93,7 @@ the connection, and would reveal an envelope's recipient to a network observer. 
 """
 
 
-class _Refusal(Exception):  # noqa: N818 - an HTTP response, not an error
+class _Rejection(Exception):  # noqa: N818 - an HTTP response, not an error
     def __init__(self, status: int, reason: str, at_fault: str = "") -> None:
         """``at_fault`` names the node to blame, if it is not the client."""
         super().__init__(reason)
@@ -122,214 +128,214 @@ class Server:
         on_message: OnMessage,
         clock: Clock,
         *,
-        wants: Wants | None = None,
+        wants: MessageFilter | None = None,
         spool: Spool | None = None,
     ) -> None:
         self._members = frozenset(members)
         self._max_message_bytes = max_message_bytes
         self._on_message = on_message
-        self._wants = wants
+        self._filter = wants
         self._spool = spool
         self._clock = clock
-        self.complaints = self._complaints = PeerFaultLog(clock)
-        self._connections: EvictingSet[Connection] = EvictingSet(per_group=_CONNECTIONS_PER_MEMBER)
-        self._bodies: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
-        self._allowances: dict[str, PeerQuota] = {}
+        self.fault_log = self._fault_log = PeerFaultLog(clock)
+        self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
+        self._in_flight: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
+        self._quotas: dict[str, PeerQuota] = {}
         self._http: web.Server | None = None
-        self._door: TlsAcceptor | None = None
-        self._lanes: StreamManager | None = None
-        self.held_back: Counter[NodeName] = Counter()
+        self._acceptor: TlsAcceptor | None = None
+        self._streams: StreamManager | None = None
+        self.throttled: Counter[NodeName] = Counter()
         self.serials: dict[NodeName, int] = {}
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def start(
-        self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, lanes: StreamManager | None = None
+        self, node: NodeName, host: str, port: int, tls: ssl.SSLContext, streams: StreamManager | None = None
     ) -> None:
         """Start listening. Connections that are not HTTP are passed to ``streams``.
 
         Raises:
             OperatorError: the port is in use or privileged, or the address is not local to this machine.
         """
-        self._lanes = lanes
+        self._streams = streams
         # Cancel a handler when its client disconnects; otherwise throttled handlers would pile up.
-        self._http = http = web.Server(self._answer, handler_cancellation=True)
+        self._http = http = web.Server(self._handle_request, handler_cancellation=True)
 
-        def make(channel: socket.socket, source: str) -> Connection:
-            return Connection(http, channel, source, self)
+        def create_connection(sock: socket.socket, source: str) -> Connection:
+            return Connection(http, sock, source, self)
 
-        self._door = TlsAcceptor(tls, len(self._members), make, self._complaints, self._clock)
+        self._acceptor = TlsAcceptor(tls, len(self._members), create_connection, self._fault_log, self._clock)
         try:
-            await self._door.open(host, port)
+            await self._acceptor.open(host, port)
         except OSError as error:
-            raise OperatorError(_listen_problem(error, node, host, port)) from None
+            raise OperatorError(_describe_listen_error(error, node, host, port)) from None
 
     def set_tls(self, tls: ssl.SSLContext) -> None:
         """Use this TLS context for new connections."""
-        if self._door is not None:
-            self._door.tls = tls
+        if self._acceptor is not None:
+            self._acceptor.tls = tls
 
-    def drop(self, serials: Collection[int]) -> None:
+    def abort_connections(self, serials: Collection[int]) -> None:
         """Abort the connections that authenticated with these certificates."""
         for connection in list(self._connections):
             if connection.serial in serials:
-                connection.drop()
+                connection.abort()
 
     def set_members(self, members: Collection[NodeName]) -> None:
         """Replace the set of nodes from which messages are accepted."""
         if len(members) != len(self._members):
-            self._allowances.clear()  # the limits have changed
-            if self._door is not None:
-                self._door.expect(len(members))
+            self._quotas.clear()  # the limits have changed
+            if self._acceptor is not None:
+                self._acceptor.set_cluster_size(len(members))
         self._members = frozenset(members)
 
     async def stop(self) -> None:
         """Stop listening, and give running handlers a second to finish."""
-        if self._door is not None:
-            await self._door.close()
+        if self._acceptor is not None:
+            await self._acceptor.close()
         if self._http is not None:
             self._http.pre_shutdown()
-            await self._http.shutdown(_STOP_S)
+            await self._http.shutdown(_STOP_TIMEOUT_S)
         for connection in self._connections:
-            connection.drop()
+            connection.abort()
 
     # --- connections -------------------------------------------------------------------------------------------------
 
-    def proven(self, connection: Connection) -> None:
+    def on_authenticated(self, connection: Connection) -> None:
         """Count a connection towards its member's limit. A non-member's connection stays unauthenticated."""
-        peer = self._member_of(connection)
-        if peer is None or self._door is None:
+        peer = self._identify_member(connection)
+        if peer is None or self._acceptor is None:
             return
-        self._door.release(connection)
+        self._acceptor.release(connection)
         self.serials[peer] = connection.serial
-        for oldest in self._connections.enter(connection, peer):
-            self._complaints.say(peer, "has too many connections; closing the oldest")
-            oldest.drop()
+        for oldest in self._connections.add(connection, peer):
+            self._fault_log.warn(peer, "has too many connections; closing the oldest")
+            oldest.abort()
 
-    def turns(self, connection: Connection, transport: asyncio.Transport, kind: str) -> None:
+    def on_protocol_switch(self, connection: Connection, transport: asyncio.Transport, alpn: str) -> None:
         """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
-        self.lost(connection)
-        peer = self._member_of(connection)
-        if self._lanes is None:
+        self.on_closed(connection)
+        peer = self._identify_member(connection)
+        if self._streams is None:
             transport.abort()
-        elif kind == LANE:
+        elif alpn == ALPN_STREAM:
             if peer is not None:
                 self.serials[peer] = connection.serial
-            self._lanes.accept(connection.names, transport, connection.through)
+            self._streams.accept(connection.names, transport, connection.via)
         elif peer is not None:
-            self._lanes.ways.accept(peer, transport)
+            self._streams.relay.accept(peer, transport)
         else:
-            self._complaints.say(STRANGERS, "is not a member of this cluster", connection.source)
+            self._fault_log.warn(UNAUTHENTICATED, "is not a member of this cluster", connection.source)
             transport.abort()
 
-    def serve(self, held: BufferedConnection, through: NodeName) -> None:
+    def serve(self, connection: BufferedConnection, via: NodeName) -> None:
         """Serve requests on a reverse connection that this node dialed, or on a relayed one."""
         if self._http is not None:
-            held.hand_over(Connection(self._http, None, through or "reverse connection", self, through))
+            connection.hand_over(Connection(self._http, None, via or "reverse connection", self, via))
 
-    def lost(self, connection: Connection) -> None:
+    def on_closed(self, connection: Connection) -> None:
         """Stop tracking a connection."""
-        self._connections.leave(connection)
-        if self._door is not None:
-            self._door.release(connection)
+        self._connections.discard(connection)
+        if self._acceptor is not None:
+            self._acceptor.release(connection)
 
-    def at_fault(self, connection: Connection, reason: str) -> None:
+    def on_bad_request(self, connection: Connection, reason: str) -> None:
         """Log a client's malformed request."""
-        peer = self._member_of(connection)
+        peer = self._identify_member(connection)
         if peer is None:
-            self._complaints.say(STRANGERS, reason, connection.source)
+            self._fault_log.warn(UNAUTHENTICATED, reason, connection.source)
         else:
-            self._complaints.say(peer, reason)
+            self._fault_log.warn(peer, reason)
 
-    def has_bug(self, error: BaseException) -> None:
+    def on_internal_error(self, error: BaseException) -> None:
         """Log an unexpected exception in a request handler."""
-        self._complaints.bug(error)
+        self._fault_log.log_internal_error(error)
 
-    def _member_of(self, connection: Connection) -> NodeName | None:
+    def _identify_member(self, connection: Connection) -> NodeName | None:
         """Return the member that this connection authenticated as, or None for a non-member."""
         return next((name for name in connection.names if name in self._members), None)
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
         connection = request.protocol
         if not isinstance(connection, Connection):
             raise TypeError("the HTTP server only serves instances of Connection")
-        peer = self._member_of(connection)
+        peer = self._identify_member(connection)
         try:
             if peer is None:
-                raise _Refusal(403, "is not a member of this cluster")
-            await self._take(request, connection, peer)
-        except _Refusal as refusal:
-            caller = peer or ", ".join(connection.names) or "an unnamed client"
-            self._complaints.say(refusal.at_fault or caller, refusal.reason)
-            return await self._refuse(request, peer or STRANGERS, refusal.status)
+                raise _Rejection(403, "is not a member of this cluster")
+            await self._receive_message(request, connection, peer)
+        except _Rejection as rejection:
+            client = peer or ", ".join(connection.names) or "an unnamed client"
+            self._fault_log.warn(rejection.at_fault or client, rejection.reason)
+            return await self._reject(request, peer or UNAUTHENTICATED, rejection.status)
         except RemoteError as error:
-            self._complaints.say(peer or STRANGERS, error.reason)
-            return await self._refuse(request, peer or STRANGERS, 400)
+            self._fault_log.warn(peer or UNAUTHENTICATED, error.reason)
+            return await self._reject(request, peer or UNAUTHENTICATED, 400)
         except (ConnectionError, web.RequestPayloadError):
             # The client disconnected mid-message. If it is still running, it resends on a new connection.
             return web.Response(status=400)
         return web.Response(status=204)
 
-    async def _take(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> None:
+    async def _receive_message(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> None:
         length = request.content_length
-        await self._wait_for_turn(peer, length or 0)
+        await self._throttle(peer, length or 0)
         if request.path != MESSAGES_PATH or request.method != "POST":
-            raise _Refusal(404, "requested an unknown path or method")
+            raise _Rejection(404, "requested an unknown path or method")
         if length is None or length > self._max_message_bytes:
             limit = self._max_message_bytes
-            raise _Refusal(413, f"sent a message larger than {limit} bytes, or without a Content-Length")
+            raise _Rejection(413, f"sent a message larger than {limit} bytes, or without a Content-Length")
         # A connection has one message in flight. If the member's other partial messages exceed its budget, they were
         # either abandoned or are excessive.
-        for oldest in self._bodies.enter(connection, peer, length):
-            oldest.drop()
+        for oldest in self._in_flight.add(connection, peer, length):
+            oldest.abort()
         try:
-            async with asyncio.timeout(time_allowed_s(length)):
-                message = await self._read(request, peer, length)
+            async with asyncio.timeout(transfer_timeout_s(length)):
+                message = await self._read_message(request, peer, length)
         except TimeoutError:
-            raise _Refusal(408, "sent a message too slowly") from None
+            raise _Rejection(408, "sent a message too slowly") from None
         except StateError as error:
-            raise _Refusal(507, str(error), THIS_NODE) from None
+            raise _Rejection(507, str(error), THIS_NODE) from None
         finally:
-            self._bodies.leave(connection)
+            self._in_flight.discard(connection)
         if message is not None:
             self._on_message(peer, message)
 
-    async def _wait_for_turn(self, peer: NodeName, length: int) -> None:
+    async def _throttle(self, peer: NodeName, length: int) -> None:
         """Charge a message to the peer's quota, and delay reading until the peer is within its rate limit."""
         now = self._clock()
-        allowance = self._allowance(peer, now)
+        quota = self._get_quota(peer, now)
         wait_s = 0.0
-        if not allowance.refused_s(now):
-            wait_s = allowance.spend(min(length, self._max_message_bytes), now)
-        if allowance.refused_s(now):
-            self.held_back[peer] += 1
-            raise _Refusal(429, f"keeps exceeding its rate limit; rejecting its requests for {REFUSED_S:g} s")
+        if not quota.ban_remaining_s(now):
+            wait_s = quota.spend(min(length, self._max_message_bytes), now)
+        if quota.ban_remaining_s(now):
+            self.throttled[peer] += 1
+            raise _Rejection(429, f"keeps exceeding its rate limit; rejecting its requests for {BAN_DURATION_S:g} s")
         if wait_s > 0:
-            self.held_back[peer] += 1
-            self._complaints.say(peer, "exceeds its rate limit; delaying its requests")
+            self.throttled[peer] += 1
+            self._fault_log.warn(peer, "exceeds its rate limit; delaying its requests")
             await asyncio.sleep(wait_s)
 
-    async def _read(self, request: web.BaseRequest, peer: NodeName, length: int) -> MeshMessage | None:
+    async def _read_message(self, request: web.BaseRequest, peer: NodeName, length: int) -> MeshMessage | None:
         """Read and decode a message. Return None if the filter ignores it based on its headers. Raises StateError."""
-        label = read_label(request.headers)
-        if length > SHORT_MESSAGE_BYTES and label.type not in LONG_TYPES:
+        headers = parse_headers(request.headers)
+        if length > MAX_SMALL_MESSAGE_BYTES and headers.type not in LARGE_MESSAGE_TYPES:
             raise RemoteError("sent a message that is too large for its type")
-        if self._wants is not None and (reason := self._wants(peer, label)) is not None:
-            _log.debug("mesh: ignoring a %s from %s: %s", label.type, peer, reason)
+        if self._filter is not None and (reason := self._filter(peer, headers)) is not None:
+            _log.debug("mesh: ignoring a %s from %s: %s", headers.type, peer, reason)
             while await request.content.readany():
                 pass
             return None
-        body = Body(length, self._spool)
-        while part := await request.content.readany():
-            await body.write(part)
+        body = BodyBuffer(length, self._spool)
+        while chunk := await request.content.readany():
+            await body.write(chunk)
         message = decode_mesh(body.content())
-        if label_of(message) != label:
+        if build_headers(message) != headers:
             raise RemoteError("sent a message that does not match its HTTP headers")
         return message
 
-    async def _refuse(self, request: web.BaseRequest, peer: str, status: int) -> web.Response:
+    async def _reject(self, request: web.BaseRequest, peer: str, status: int) -> web.Response:
         """Respond to a rejected message, after discarding its remainder for up to a second at the sender's rate limit.
 
         Closing a connection with unread bytes resets it, so the sender would miss the response. A member that sent a
@@ -337,7 +343,7 @@ class Server:
         """
         response = web.Response(status=status)
         if status == web.HTTPTooManyRequests.status_code:
-            response.headers["Retry-After"] = f"{REFUSED_S:.0f}"
+            response.headers["Retry-After"] = f"{BAN_DURATION_S:.0f}"
         else:
             with contextlib.suppress(TimeoutError, ConnectionError, web.RequestPayloadError):
                 await self._linger(request, peer)
@@ -347,19 +353,19 @@ class Server:
 
     async def _linger(self, request: web.BaseRequest, peer: str) -> None:
         async with asyncio.timeout(_LINGER_S):
-            while part := await request.content.readany():
+            while chunk := await request.content.readany():
                 now = self._clock()
-                await asyncio.sleep(self._allowance(peer, now).spend(len(part), now, messages=0))
+                await asyncio.sleep(self._get_quota(peer, now).spend(len(chunk), now, messages=0))
 
-    def _allowance(self, peer: str, now: Monotonic) -> PeerQuota:
-        allowance = self._allowances.get(peer)
-        if allowance is None:
-            limits = limits_of(len(self._members), self._max_message_bytes)
-            allowance = self._allowances[peer] = PeerQuota(limits, now)
-        return allowance
+    def _get_quota(self, peer: str, now: Monotonic) -> PeerQuota:
+        quota = self._quotas.get(peer)
+        if quota is None:
+            limits = compute_rate_limits(len(self._members), self._max_message_bytes)
+            quota = self._quotas[peer] = PeerQuota(limits, now)
+        return quota
 
 
-def _listen_problem(error: OSError, node: NodeName, host: str, port: int) -> str:
+def _describe_listen_error(error: OSError, node: NodeName, host: str, port: int) -> str:
     key = f"cluster.members.{node}"
     if error.errno == errno.EADDRINUSE:
         return f"{key}.mesh_port: port {port} is in use by another process; stop that one, or choose another port"

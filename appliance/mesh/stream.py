@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 
-FRAME_BYTES = 1024 * 1024
+MAX_FRAME_BYTES = 1024 * 1024
 """The maximum size of a frame's kind and payload together."""
 
 _LENGTH = struct.Struct(">I")
@@ -27,13 +27,13 @@ class FrameKind(enum.IntEnum):
     """The type of a frame. Unknown kinds, which a later version may send, are ignored."""
 
     CONSENSUS = 0
-    CALL = 1
+    DIAL_BACK = 1
     """Asks the receiver to dial the sender and present a ticket (see ``relay``)."""
-    ALIVE = 2
+    KEEPALIVE = 2
     """Keeps firewall state alive. The payload lists the peers that dial the sender."""
     HELLO = 3
     """The first frame from each side."""
-    TWICE = 4
+    DUPLICATE = 4
     """Reports that the sender sees two processes with the receiver's identity."""
 
 
@@ -53,30 +53,30 @@ class Hello(Struct, frozen=True, array_like=True):
     cluster: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{0,64}$")] = ""
 
 
-_hello = msgspec.msgpack.Decoder(Hello)
-_names: msgspec.msgpack.Decoder[frozenset[NodeName]]
-_names = msgspec.msgpack.Decoder(Annotated[frozenset[NodeName], Meta(max_length=1024)])
+_hello_decoder = msgspec.msgpack.Decoder(Hello)
+_names_decoder: msgspec.msgpack.Decoder[frozenset[NodeName]]
+_names_decoder = msgspec.msgpack.Decoder(Annotated[frozenset[NodeName], Meta(max_length=1024)])
 
 
-def frame(kind: FrameKind, content: bytes = b"") -> bytes:
+def encode_frame(kind: FrameKind, content: bytes = b"") -> bytes:
     """Encode a frame. Raises ValueError if the payload is too large."""
-    if len(content) >= FRAME_BYTES:
-        raise ValueError(f"a frame has at most {FRAME_BYTES} bytes")
+    if len(content) >= MAX_FRAME_BYTES:
+        raise ValueError(f"a frame has at most {MAX_FRAME_BYTES} bytes")
     return b"%b%c%b" % (_LENGTH.pack(len(content) + 1), kind, content)
 
 
-def read_hello(content: bytes) -> Hello:
+def decode_hello(content: bytes) -> Hello:
     """Decode a ``HELLO`` payload. Raises RemoteError if it is malformed."""
     try:
-        return _hello.decode(content)
+        return _hello_decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise RemoteError("opened a consensus stream without a valid HELLO frame") from None
 
 
-def read_names(content: bytes) -> frozenset[NodeName]:
+def decode_keepalive(content: bytes) -> frozenset[NodeName]:
     """Decode the node names in a ``KEEPALIVE`` payload. Raises RemoteError if it is malformed."""
     try:
-        return _names.decode(content)
+        return _names_decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise RemoteError("sent a malformed keepalive frame") from None
 
@@ -93,7 +93,7 @@ class FrameReader:
         buffer += data
         while len(buffer) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer)
-            if not 0 < length <= FRAME_BYTES:
+            if not 0 < length <= MAX_FRAME_BYTES:
                 if buffer.startswith(b"HTTP"):
                     raise RemoteError("appears to run version 0.1, which is incompatible with this one: upgrade it")
                 raise RemoteError("sent a consensus frame that is empty or too large")
@@ -105,17 +105,17 @@ class FrameReader:
             yield kind, content
 
 
-UNSENT_BYTES = 64 * 1024
+MAX_UNSENT_BYTES = 64 * 1024
 """Frames are dropped while more than this is buffered: Raft retransmits everything, and late frames are useless."""
-UNHEARD_S = 3
+ACK_TIMEOUT_S = 3
 """The connection is closed if data stays unacknowledged for this long. By default TCP retries for about 15 minutes."""
-ALIVE_EVERY_S = 2.5
-SILENT_S = 10.0
-OLDEST_S = 7200.0
-GREETED_WITHIN_S = 5.0
+KEEPALIVE_INTERVAL_S = 2.5
+IDLE_TIMEOUT_S = 10.0
+MAX_AGE_S = 7200.0
+HELLO_TIMEOUT_S = 5.0
 
-_OPTIONS = (
-    (18, 1000 * UNHEARD_S),  # TCP_USER_TIMEOUT
+_TCP_OPTIONS = (
+    (18, 1000 * ACK_TIMEOUT_S),  # TCP_USER_TIMEOUT
     (16, 1),  # TCP_THIN_LINEAR_TIMEOUTS: retransmit a lost heartbeat every 0.2 s instead of after 0.2, 0.4, 0.8 s
     (25, 16 * 1024),  # TCP_NOTSENT_LOWAT
 )
@@ -125,19 +125,19 @@ _OPTIONS = (
 class StreamOwner(Protocol):
     """The owner of the streams to one peer."""
 
-    def heard(self, lane: "ConsensusStream", kind: int, content: bytes) -> None:
+    def on_frame(self, stream: "ConsensusStream", kind: int, content: bytes) -> None:
         """Handle a frame. Raises RemoteError to close the stream."""
 
-    def pace(self, size: int, frames: int) -> float:
+    def throttle(self, size: int, frames: int) -> float:
         """Return the seconds for which to pause reading from the peer. Raises RemoteError if it is flooding."""
 
-    def hello(self, slot: int) -> bytes:
+    def hello_payload(self, slot: int) -> bytes:
         """Return the payload of a ``HELLO`` frame."""
 
-    def alive(self) -> bytes:
+    def keepalive_payload(self) -> bytes:
         """Return the payload of a ``KEEPALIVE`` frame."""
 
-    def lost(self, lane: "ConsensusStream", reason: BaseException | None) -> None:
+    def on_closed(self, stream: "ConsensusStream", reason: BaseException | None) -> None:
         """Handle the close of a stream."""
 
 
@@ -153,79 +153,79 @@ class ConsensusStream(asyncio.Protocol):
         handshake: resolves to None when the peer's ``HELLO`` arrives, or to the error that closed the stream before.
     """
 
-    def __init__(self, keeper: StreamOwner, *, slot: int | None = None, through: NodeName = "") -> None:
-        self.opened_here = slot is not None
+    def __init__(self, owner: StreamOwner, *, slot: int | None = None, via: NodeName = "") -> None:
+        self.is_outbound = slot is not None
         self.slot = slot
-        self.through = through
+        self.via = via
         self.serial = 0
         self._loop = asyncio.get_running_loop()
-        self.made_at = self._heard_at = self._loop.time()
-        self.greeting: asyncio.Future[BaseException | None] = self._loop.create_future()
-        self._keeper = keeper
-        self._frames = FrameReader()
+        self.created_at = self._last_received_at = self._loop.time()
+        self.handshake: asyncio.Future[BaseException | None] = self._loop.create_future()
+        self._owner = owner
+        self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        self._beat: asyncio.TimerHandle | None = None
+        self._keepalive_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the stream on an authenticated connection (asyncio.Protocol)."""
         self._transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
-        channel = transport.get_extra_info("socket")
-        for number, value in _OPTIONS if channel is not None else ():
+        sock = transport.get_extra_info("socket")
+        for option, value in _TCP_OPTIONS if sock is not None else ():
             with contextlib.suppress(OSError):  # an older kernel
-                channel.setsockopt(socket.IPPROTO_TCP, number, value)
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
         self.serial = int(transport.get_extra_info("peercert")["serialNumber"], 16)
-        self._beat = self._loop.call_later(ALIVE_EVERY_S, self._stay_alive)
+        self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
         if self.slot is not None:
-            self.send(FrameKind.HELLO, self._keeper.hello(self.slot))
+            self.send(FrameKind.HELLO, self._owner.hello_payload(self.slot))
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to the owner (asyncio.Protocol)."""
-        self._heard_at = self._loop.time()
+        self._last_received_at = self._loop.time()
         count = 0
         try:
-            for kind, content in self._frames.feed(data):
-                self._keeper.heard(self, kind, content)
+            for kind, content in self._reader.feed(data):
+                self._owner.on_frame(self, kind, content)
                 count += 1
-            wait_s = self._keeper.pace(len(data), count)
+            wait_s = self._owner.throttle(len(data), count)
         except RemoteError as error:
-            self.end(error)
+            self.abort(error)
             return
         if wait_s > 0 and self._transport is not None and not self._transport.is_closing():
-            self._heard_at += wait_s  # time spent with reading paused must not count as the peer's silence
+            self._last_received_at += wait_s  # time spent with reading paused must not count as the peer's silence
             self._transport.pause_reading()
-            self._loop.call_later(wait_s, self._read_on)
+            self._loop.call_later(wait_s, self._resume_reading)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self._transport is not None and not self._transport.is_closing():
-            self._heard_at = self._loop.time()
+            self._last_received_at = self._loop.time()
             self._transport.resume_reading()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Close the stream (asyncio.Protocol)."""
-        self.end(exc)
+        self.abort(exc)
 
     def send(self, kind: FrameKind, content: bytes = b"") -> None:
         """Send a frame, or drop it if the write buffer is full."""
-        if self._transport is not None and self._transport.get_write_buffer_size() <= UNSENT_BYTES:
-            self._transport.write(frame(kind, content))
+        if self._transport is not None and self._transport.get_write_buffer_size() <= MAX_UNSENT_BYTES:
+            self._transport.write(encode_frame(kind, content))
 
-    def end(self, reason: BaseException | None = None) -> None:
+    def abort(self, reason: BaseException | None = None) -> None:
         """Abort the stream immediately, and notify its owner at most once."""
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
-            if self._beat is not None:
-                self._beat.cancel()
-            if not self.greeting.done():
-                self.greeting.set_result(reason or ConnectionResetError("closed by the peer"))
-            self._keeper.lost(self, reason)
+            if self._keepalive_timer is not None:
+                self._keepalive_timer.cancel()
+            if not self.handshake.done():
+                self.handshake.set_result(reason or ConnectionResetError("closed by the peer"))
+            self._owner.on_closed(self, reason)
 
-    def _stay_alive(self) -> None:
+    def _on_keepalive_timer(self) -> None:
         now = self._loop.time()
-        silent_s = SILENT_S if self.greeting.done() else GREETED_WITHIN_S
-        if now >= self._heard_at + silent_s or now >= self.made_at + OLDEST_S:
-            self.end(TimeoutError())
+        timeout_s = IDLE_TIMEOUT_S if self.handshake.done() else HELLO_TIMEOUT_S
+        if now >= self._last_received_at + timeout_s or now >= self.created_at + MAX_AGE_S:
+            self.abort(TimeoutError())
             return
-        if self.greeting.done():
-            self.send(FrameKind.ALIVE, self._keeper.alive())
-        self._beat = self._loop.call_later(ALIVE_EVERY_S, self._stay_alive)
+        if self.handshake.done():
+            self.send(FrameKind.KEEPALIVE, self._owner.keepalive_payload())
+        self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)

@@ -7,15 +7,15 @@ from collections.abc import Callable, Collection, Mapping
 
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.dialer import Dialler, reason_of
+from appliance.mesh.dialer import Dialer, describe_connection_error
 from appliance.mesh.fault_log import PeerFaultLog
 from appliance.mesh.peer_streams import PeerStreams
 from appliance.mesh.relay import Relay, Serve
 from appliance.mesh.stream import ConsensusStream, FrameKind
-from appliance.pki.identity import LANE
+from appliance.pki.identity import ALPN_STREAM
 
-_Heard = Callable[[NodeName, bytes], None]
-_Tell = Callable[[NodeName], None]
+_MessageCallback = Callable[[NodeName, bytes], None]
+_PeerCallback = Callable[[NodeName], None]
 
 
 class StreamManager:
@@ -25,36 +25,40 @@ class StreamManager:
         serve: serves a reverse or relayed connection on which a peer sends requests.
     """
 
-    def __init__(self, node: NodeName, cluster: str, dialler: Dialler, complaints: PeerFaultLog, serve: Serve) -> None:
+    def __init__(self, node: NodeName, cluster: str, dialer: Dialer, fault_log: PeerFaultLog, serve: Serve) -> None:
         self.cluster = cluster
-        self.start = secrets.token_bytes(8)
-        self.ways = Relay(self, dialler, complaints, serve)
+        self.boot_id = secrets.token_bytes(8)
+        self.relay = Relay(self, dialer, fault_log, serve)
         self._node = node
-        self._dialler = dialler
-        self._complaints = complaints
+        self._dialer = dialer
+        self._fault_log = fault_log
         self._members: dict[NodeName, Member] = {}
-        self._pairs: dict[NodeName, PeerStreams] = {}
+        self._peers: dict[NodeName, PeerStreams] = {}
         self._closing: set[asyncio.Task[None]] = set()
-        self._heard: _Heard = lambda *_: None
-        self._met: _Tell = lambda _: None
-        self._parted: _Tell = lambda _: None
+        self._message_callback: _MessageCallback = lambda *_: None
+        self._connect_callback: _PeerCallback = lambda _: None
+        self._disconnect_callback: _PeerCallback = lambda _: None
 
-    def attach(self, heard: _Heard, met: _Tell, parted: _Tell) -> None:
+    def attach(self, on_message: _MessageCallback, on_connected: _PeerCallback, on_disconnected: _PeerCallback) -> None:
         """Register callbacks for a received message, a peer's first stream opening, and its last stream closing."""
-        self._heard, self._met, self._parted = heard, met, parted
+        self._message_callback, self._connect_callback, self._disconnect_callback = (
+            on_message,
+            on_connected,
+            on_disconnected,
+        )
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         """Update the membership: maintain streams to exactly these nodes."""
-        for peer, pair in list(self._pairs.items()):
+        for peer, peer_streams in list(self._peers.items()):
             if members.get(peer) != self._members[peer]:  # removed, or its address has changed
-                del self._pairs[peer]
-                self._close(pair)
+                del self._peers[peer]
+                self._close_peer(peer_streams)
         self._members = dict(members)
-        for peer in sorted(members.keys() - self._pairs.keys() - {self._node}):
-            self._pairs[peer] = PeerStreams(self._node, peer, self)
+        for peer in sorted(members.keys() - self._peers.keys() - {self._node}):
+            self._peers[peer] = PeerStreams(self._node, peer, self)
 
-    def _close(self, pair: PeerStreams) -> None:
-        task = asyncio.get_running_loop().create_task(pair.close())
+    def _close_peer(self, peer_streams: PeerStreams) -> None:
+        task = asyncio.get_running_loop().create_task(peer_streams.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
@@ -62,107 +66,115 @@ class StreamManager:
         """Close all streams and relayed connections."""
         self.set_members({})
         await asyncio.gather(*self._closing)
-        await self.ways.close()
+        await self.relay.close()
 
-    def prove(self, revoked: Collection[int]) -> None:
+    def reauthenticate(self, revoked: Collection[int]) -> None:
         """Handle a certificate change: abort streams with a revoked certificate, and reopen this node's other ones."""
-        for pair in self._pairs.values():
-            pair.cut(frozenset(revoked))
-            pair.renew()
+        for peer_streams in self._peers.values():
+            peer_streams.abort_streams(frozenset(revoked))
+            peer_streams.renew()
 
     def send(self, peer: NodeName, content: bytes) -> None:
         """Send a consensus message to a peer. It may be lost, delayed or duplicated."""
-        if peer in self._pairs:
-            self._pairs[peer].send(FrameKind.CONSENSUS, content)
+        if peer in self._peers:
+            self._peers[peer].send(FrameKind.CONSENSUS, content)
 
-    def accept(self, names: Collection[str], transport: asyncio.Transport, through: NodeName = "") -> None:
+    def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
         """Accept an inbound stream from a client with a certificate from the CA, or abort it if it is not a peer."""
-        peer = next((name for name in names if name in self._pairs), None)
-        lane = None if peer is None else self._pairs[peer].accept(through)
-        if lane is None:
+        peer = next((name for name in names if name in self._peers), None)
+        stream = None if peer is None else self._peers[peer].accept(via)
+        if stream is None:
             transport.abort()
             return
-        transport.set_protocol(lane)
-        lane.connection_made(transport)
+        transport.set_protocol(stream)
+        stream.connection_made(transport)
 
-    def call(self, peer: NodeName, content: bytes) -> None:
+    def request_dial_back(self, peer: NodeName, content: bytes) -> None:
         """Ask a peer to dial this node. Raises ConnectionError if it can't."""
-        pair = self._pairs.get(peer)
-        if pair is None or not pair.dials_us:
+        peer_streams = self._peers.get(peer)
+        if peer_streams is None or not peer_streams.dials_us:
             raise ConnectionRefusedError
-        pair.call(content)
+        peer_streams.request_dial_back(content)
 
     # --- state -------------------------------------------------------------------------------------------------------
 
-    def is_closed(self, peer: NodeName) -> bool:
+    def is_outbound_only(self, peer: NodeName) -> bool:
         """Return whether a peer can't be dialed from here, but is connected by another route."""
-        pair = self._pairs.get(peer)
-        return pair is not None and bool(pair.problem and pair.lanes)
+        peer_streams = self._peers.get(peer)
+        return peer_streams is not None and bool(peer_streams.dial_error and peer_streams.streams)
 
-    def place(self, peer: NodeName) -> Member:
+    def get_member(self, peer: NodeName) -> Member:
         """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
         if peer not in self._members:
             raise ConnectionAbortedError("it is no longer a member")
         return self._members[peer]
 
     @property
-    def ways_by_peer(self) -> dict[NodeName, str]:
+    def routes(self) -> dict[NodeName, str]:
         """The route to each peer, or the reason why there is none."""
-        return {peer: pair.way for peer, pair in self._pairs.items()}
+        return {peer: peer_streams.route for peer, peer_streams in self._peers.items()}
 
     @property
     def protocols(self) -> dict[NodeName, int]:
         """The protocol version that each peer last announced, whether or not it is connected."""
-        found = {peer: pair.protocol for peer, pair in self._pairs.items()}
-        return {peer: protocol for peer, protocol in found.items() if protocol is not None}
+        versions = {peer: peer_streams.protocol for peer, peer_streams in self._peers.items()}
+        return {peer: protocol for peer, protocol in versions.items() if protocol is not None}
 
     @property
-    def twins(self) -> Collection[NodeName]:
+    def duplicate_nodes(self) -> Collection[NodeName]:
         """The nodes, possibly including this one, whose identity is used by two processes (a copied directory)."""
-        found = {peer for peer, pair in self._pairs.items() if pair.runs_twice}
-        return found | {self._node} if any(pair.hears_twins for pair in self._pairs.values()) else found
+        duplicates = {peer for peer, peer_streams in self._peers.items() if peer_streams.is_duplicate}
+        return (
+            duplicates | {self._node}
+            if any(peer_streams.reports_us_duplicate for peer_streams in self._peers.values())
+            else duplicates
+        )
 
     # --- PeerStreamsHost ---------------------------------------------------------------------------------------------
 
-    def dialled_by(self) -> frozenset[NodeName]:
+    def dialed_by(self) -> frozenset[NodeName]:
         """Return the peers that dial this node. It can relay to them even if they are outbound-only."""
-        return frozenset(peer for peer, pair in self._pairs.items() if pair.dials_us)
+        return frozenset(peer for peer, peer_streams in self._peers.items() if peer_streams.dials_us)
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
         """Return the members that this node and the peer both dial. The order differs by pair, to spread the load."""
         first, second = sorted((peer, self._node))
-        found = [third for third, pair in self._pairs.items() if not pair.problem and peer in pair.dialled_by]
-        return sorted(found, key=lambda third: zlib.crc32(f"{third} {first} {second}".encode()))
+        relays = [
+            relay
+            for relay, peer_streams in self._peers.items()
+            if not peer_streams.dial_error and peer in peer_streams.dialed_by
+        ]
+        return sorted(relays, key=lambda relay: zlib.crc32(f"{relay} {first} {second}".encode()))
 
-    async def dial(self, peer: NodeName, lane: ConsensusStream) -> None:
+    async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a direct stream."""
-        await self._dialler.dial(peer, self.place(peer), LANE, lane)
+        await self._dialer.dial(peer, self.get_member(peer), ALPN_STREAM, stream)
 
-    async def detour(self, peer: NodeName, lane: ConsensusStream) -> None:
+    async def dial_via_relay(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a stream through a relay node."""
-        (await self.ways.through(lane.through, peer, LANE)).hand_over(lane)
+        (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
 
-    def explain(self, peer: NodeName, error: BaseException) -> str:
+    def describe_error(self, peer: NodeName, error: BaseException) -> str:
         """Describe a connection failure for the operator."""
         member = self._members.get(peer)
-        return "it is no longer a member" if member is None else reason_of(error, peer, member.host)
+        return "it is no longer a member" if member is None else describe_connection_error(error, peer, member.host)
 
-    def met(self, peer: NodeName) -> None:
+    def on_connected(self, peer: NodeName) -> None:
         """Notify consensus that the first stream to a peer has opened."""
-        self._met(peer)
+        self._connect_callback(peer)
 
-    def parted(self, peer: NodeName) -> None:
+    def on_disconnected(self, peer: NodeName) -> None:
         """Notify consensus that the last stream to a peer has closed."""
-        self._parted(peer)
+        self._disconnect_callback(peer)
 
-    def heard(self, peer: NodeName, content: bytes) -> None:
+    def on_message(self, peer: NodeName, content: bytes) -> None:
         """Pass a peer's message to consensus."""
-        self._heard(peer, content)
+        self._message_callback(peer, content)
 
-    def called(self, peer: NodeName, content: bytes) -> None:
+    def on_dial_back_request(self, peer: NodeName, content: bytes) -> None:
         """Pass a peer's dial-back request to the relay."""
-        self.ways.called(peer, content)
+        self.relay.on_dial_back_request(peer, content)
 
-    def at_fault(self, peer: NodeName, reason: str) -> None:
+    def on_protocol_error(self, peer: NodeName, reason: str) -> None:
         """Log a protocol violation by a peer."""
-        self._complaints.say(peer, reason)
+        self._fault_log.warn(peer, reason)

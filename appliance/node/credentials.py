@@ -13,15 +13,15 @@ from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore
 from appliance.protocol.messages import Revocations
 
-LOOK_EVERY_S = 2.0
-SAY_EVERY_S = 60.0
-REVOKED = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
-WARN_DAYS = 30.0
-WARN_EVERY_S = 86_400.0
+POLL_INTERVAL_S = 2.0
+CRL_BROADCAST_INTERVAL_S = 60.0
+REVOKED_MESSAGE = "it is revoked, so all other nodes reject this node; request a new one: p2pfl-node pki renew"
+EXPIRY_WARNING_DAYS = 30.0
+EXPIRY_WARNING_INTERVAL_S = 86_400.0
 
 log = logging.getLogger(__name__)
 
-_Seen = tuple[tuple[int, int, int], ...]
+_Fingerprint = tuple[tuple[int, int, int], ...]
 
 
 class Credentials:
@@ -41,54 +41,54 @@ class Credentials:
         files: Identity,
         identity: NodeIdentity,
         store: Path,
-        errands: Executor,
+        executor: Executor,
         *,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
         self._files = files
         self._store = store
-        self._errands = errands
-        self._changed = changed
-        self._taken = self._fingerprint()
-        self._refused: _Seen = ()
-        self._before = self._taken
-        self._next_look = self._next_say = self._next_warning = Monotonic(float("-inf"))
-        self._use(identity, self._with_known_lists(identity.trust))
-        self._say_if_revoked()
+        self._executor = executor
+        self._on_change = on_change
+        self._loaded_fingerprint = self._fingerprint()
+        self._rejected_fingerprint: _Fingerprint = ()
+        self._previous_fingerprint = self._loaded_fingerprint
+        self._next_poll = self._next_broadcast = self._next_warning = Monotonic(float("-inf"))
+        self._activate(identity, self._with_stored_crls(identity.trust))
+        self._report_if_revoked()
 
     def tick(self, now: Monotonic) -> bool:
         """Poll the identity files and warn of certificates that expire soon.
 
         Return whether the CRLs are due to be broadcast again, for peers that were down.
         """
-        if now >= self._next_look:
-            self._next_look = Monotonic(now + LOOK_EVERY_S)
-            self._look()
+        if now >= self._next_poll:
+            self._next_poll = Monotonic(now + POLL_INTERVAL_S)
+            self._poll_files()
         if now >= self._next_warning:
-            self._next_warning = Monotonic(now + WARN_EVERY_S)
-            self._warn()
-        if now < self._next_say or not self.trust.revoked:
+            self._next_warning = Monotonic(now + EXPIRY_WARNING_INTERVAL_S)
+            self._check_expiry()
+        if now < self._next_broadcast or not self.trust.revoked:
             return False
-        self._next_say = Monotonic(now + SAY_EVERY_S)
+        self._next_broadcast = Monotonic(now + CRL_BROADCAST_INTERVAL_S)
         return True
 
-    def take_list(self, content: bytes) -> bool:
+    def install_crl(self, content: bytes) -> bool:
         """Install a CRL from a peer or an operator; return whether it is newer than the known one.
 
         Raises:
             RemoteError: no trusted CA signed it.
             StateError: it can't be written to disk.
         """
-        found = self.trust.newer(content)
-        if found == self.trust:
+        updated = self.trust.with_crl(content)
+        if updated == self.trust:
             return False
-        self._use(self.identity, found)
-        self._say_if_revoked()
-        log.info("installed a newer revocation list: %d certificates are revoked", len(found.revoked))
-        self._changed()
+        self._activate(self.identity, updated)
+        self._report_if_revoked()
+        log.info("installed a newer revocation list: %d certificates are revoked", len(updated.revoked))
+        self._on_change()
         return True
 
-    def _with_known_lists(self, trust: TrustStore) -> TrustStore:
+    def _with_stored_crls(self, trust: TrustStore) -> TrustStore:
         if not self._store.exists():
             return trust
         try:
@@ -98,60 +98,60 @@ class Credentials:
 
     def revocations(self) -> list[Revocations]:
         """Return the non-empty CRLs, as messages for the peers."""
-        return [Revocations(each.der) for each in self.trust.lists if each.serials]
+        return [Revocations(crl.der) for crl in self.trust.crls if crl.serials]
 
-    def _use(self, identity: NodeIdentity, trust: TrustStore) -> None:
+    def _activate(self, identity: NodeIdentity, trust: TrustStore) -> None:
         """Activate both or neither. A CRL that can't be stored stays unknown, so it is accepted when it is resent."""
-        identity.rely_on(trust, self._store)
+        identity.use_trust_store(trust, self._store)
         self.identity, self.trust = identity, trust
 
-    def _say_if_revoked(self) -> None:
+    def _report_if_revoked(self) -> None:
         if self.identity.serial in self.trust.revoked:
-            self._errands.failed("certificate", OperatorError(REVOKED))
+            self._executor.report_fault("certificate", OperatorError(REVOKED_MESSAGE))
 
     # --- files -------------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _poll_files(self) -> None:
         """Reload changed files once two consecutive polls find them identical."""
-        seen = self._fingerprint()
-        stands_still, self._before = seen == self._before, seen
-        if not stands_still or seen == (self._refused or self._taken):
+        fingerprint = self._fingerprint()
+        is_stable, self._previous_fingerprint = fingerprint == self._previous_fingerprint, fingerprint
+        if not is_stable or fingerprint == (self._rejected_fingerprint or self._loaded_fingerprint):
             return
         try:
             identity = NodeIdentity.load(self._files, self.identity.node)
-            self._use(identity, identity.trust.merged(self.trust))
+            self._activate(identity, identity.trust.merged(self.trust))
         except StateError as error:  # retried at the next poll
-            self._errands.failed("state", error)
+            self._executor.report_fault("state", error)
             return
         except OperatorError as error:
-            self._refused = seen
-            self._errands.failed("certificate", error)
+            self._rejected_fingerprint = fingerprint
+            self._executor.report_fault("certificate", error)
             return
-        self._taken, self._refused = seen, ()
-        self._errands.mended("certificate")
+        self._loaded_fingerprint, self._rejected_fingerprint = fingerprint, ()
+        self._executor.clear_fault("certificate")
         log.info("certificate renewed: valid until %s", f"{identity.expires_at:%Y-%m-%d}")
-        self._say_if_revoked()
-        self._warn()
-        self._changed()
+        self._report_if_revoked()
+        self._check_expiry()
+        self._on_change()
 
-    def _fingerprint(self) -> _Seen:
+    def _fingerprint(self) -> _Fingerprint:
         files = (self._files.ca, self._files.certificate, self._files.private_key)
         return tuple(_stat(path) for path in files)
 
-    def _warn(self) -> None:
-        for whose, path, days in self.identity.days_left():
-            if days < WARN_DAYS:
-                self._errands.failed(
-                    f"{whose} certificate",
+    def _check_expiry(self) -> None:
+        for owner, path, days in self.identity.days_until_expiry():
+            if days < EXPIRY_WARNING_DAYS:
+                self._executor.report_fault(
+                    f"{owner} certificate",
                     OperatorError(f"{path} expires in {days:.0f} days; see p2pfl-node pki renew --help"),
                 )
             else:
-                self._errands.mended(f"{whose} certificate")
+                self._executor.clear_fault(f"{owner} certificate")
 
 
 def _stat(path: Path) -> tuple[int, int, int]:
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return (0, 0, 0)
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns

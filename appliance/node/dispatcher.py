@@ -5,19 +5,19 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import assert_never
 
-from appliance.common.absence import REASONS
-from appliance.common.buffers import NOTHING
+from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.buffers import EMPTY_VIEW
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.common.log_throttle import Throttle
 from appliance.common.settings import Cluster, Member
 from appliance.crypto.envelope.header import parse_header
-from appliance.exchange.aggregator_jobs import ForAnExchange
+from appliance.exchange.aggregator_jobs import ExchangeInput
 from appliance.exchange.sealed.actions import (
-    CountUpdate,
-    Deliver,
+    AddUpdate,
     RequestToken,
     SendReceipt,
+    SendUpdate,
     SignToken,
     StartCollecting,
 )
@@ -29,13 +29,13 @@ from appliance.node.handlers.base import ignore
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.participant import ParticipantHandler
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.handlers.requests import RequestHandler, belongs
+from appliance.node.handlers.requests import RequestHandler, is_cluster_member
 from appliance.node.handlers.sealed import EnvelopeSender, SealedAggregatorHandler, SealedParticipantHandler
 from appliance.node.handlers.secagg_aggregator import SecAggAggregatorHandler
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.monitoring.history import Elections, History
-from appliance.node.monitoring.log_events import LeaderChangeLogger, say_committed
-from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions, check_twins
+from appliance.node.monitoring.history import ElectionHistory, History
+from appliance.node.monitoring.log_events import LeaderChangeLogger, log_committed_round
+from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions, check_duplicate_identities
 from appliance.node.services import Services
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import (
@@ -59,8 +59,8 @@ from appliance.protocol.messages import (
     TokenReply,
     TokenRequest,
     UpdateReady,
-    UpgradeSigned,
-    UpgradeWanted,
+    UpgradeReply,
+    UpgradeRequest,
 )
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -80,16 +80,16 @@ from appliance.raft.ready import CertifiedEntries, Role
 from appliance.rounds.actions import (
     Action,
     Aggregate,
+    CommonParticipantAction,
     ExchangeAction,
     FetchModel,
     LogMessage,
-    ParticipatingAction,
     RemoveModels,
     SubmitRequest,
 )
 from appliance.rounds.participant_state import TrainerStatus
 
-RESIGN_EVERY_S = 300.0
+RESIGN_REQUEST_INTERVAL_S = 300.0
 """Minimum time between two resignations requested by the same peer."""
 
 log = logging.getLogger(__name__)
@@ -101,95 +101,109 @@ class Dispatcher:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
-        elections: Elections,
-        outbound: EnvelopeSender,
+        services: Services,
+        executor: Executor,
+        elections: ElectionHistory,
+        sender: EnvelopeSender,
         *,
         cluster: Cluster,
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._errands = errands
+        self._services = services
+        self._executor = executor
         self._elections = elections
-        self._outbound = outbound
-        self._resigned_for = Throttle(RESIGN_EVERY_S)
-        self._succession = LeaderChangeLogger(core.period_s)
-        self._leading = AggregatorHandler(
-            core, shells, errands, outbound, carry_out=self._do, hear=self._on_statement, pass_on=self._on_opened
+        self._sender = sender
+        self._resign_throttle = Throttle(RESIGN_REQUEST_INTERVAL_S)
+        self._leader_change_logger = LeaderChangeLogger(core.period_s)
+        self._aggregator = AggregatorHandler(
+            core,
+            services,
+            executor,
+            sender,
+            dispatch=self._dispatch,
+            deliver_locally=self._on_statement,
+            on_exchange_message=self._on_decrypted,
         )
-        self._participating = ParticipantHandler(core, shells, errands, outbound, carry_out=self._do)
-        self._sealed_leading = SealedAggregatorHandler(core, shells, errands, outbound, carry_out=self._do)
-        self._sealed_participating = SealedParticipantHandler(core, shells, errands, outbound, carry_out=self._do)
-        self._sums = SecAggParticipantHandler(core, shells, errands, carry_out=self._do, opened_one=self._advance_sums)
-        self._adding = SecAggAggregatorHandler(core, shells, errands, self._sums, carry_out=self._do)
-        self.conditions = PeerReports()
-        self.protocols = PeerVersions(core, shells.mesh, self.conditions)
-        self.signing = ValidationHandler(core, shells, errands, cluster, self._sums, fetch=self._fetch)
-        self.upgrade = ProtocolUpgradeHandler(core, shells, errands, cluster, self.signing.may_propose)
+        self._participant = ParticipantHandler(core, services, executor, sender, dispatch=self._dispatch)
+        self._sealed_aggregator = SealedAggregatorHandler(core, services, executor, sender, dispatch=self._dispatch)
+        self._sealed_participant = SealedParticipantHandler(core, services, executor, sender, dispatch=self._dispatch)
+        self._secagg_participant = SecAggParticipantHandler(
+            core, services, executor, dispatch=self._dispatch, on_unmasked=self._advance_secagg
+        )
+        self._secagg_aggregator = SecAggAggregatorHandler(
+            core, services, executor, self._secagg_participant, dispatch=self._dispatch
+        )
+        self.peer_reports = PeerReports()
+        self.peer_versions = PeerVersions(core, services.mesh, self.peer_reports)
+        self.validation = ValidationHandler(
+            core, services, executor, cluster, self._secagg_participant, fetch=self._fetch
+        )
+        self.upgrade = ProtocolUpgradeHandler(core, services, executor, cluster, self.validation.may_propose)
         self.requests = RequestHandler(
             core,
-            shells,
-            errands,
+            services,
+            executor,
             cluster,
-            protocols=self.protocols,
+            peer_versions=self.peer_versions,
             roll_back=self.roll_back,
-            signing=self.signing,
+            validation=self.validation,
             upgrade=self.upgrade,
         )
         self.history = History()
-        self._standing = TrainerStatus()
-        self._check_hours()  # before any event can start training
+        self._trainer_status = TrainerStatus()
+        self._check_training_hours()  # before any event can start training
 
     # --- events ------------------------------------------------------------------------------------------------------
 
     def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
         """Consensus callback: the role, the term or the known leader has changed."""
-        at = self._shells.wall().timestamp()
+        at = self._services.wall_clock().timestamp()
         if (term, leader) != (self._core.term, self._core.leader) and leader is not None:
-            line = self._succession.line(term, leader, self._now())
+            line = self._leader_change_logger.line(term, leader, self._now())
             log.info("%s", line, extra={"term": term})
             self.history.add(at, line)
         self._elections.observe(role.value, term, leader, at)
         was_leading = self._core.is_leading
-        self._do(self._core.role_changed(role, term, leader, self._now()))
+        self._dispatch(self._core.on_role_changed(role, term, leader, self._now()))
         if was_leading and not self._core.is_leading:
-            self._leading.end()
+            self._aggregator.on_leadership_lost()
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
         """Consensus callback: apply committed entries."""
-        before = self._core.lineage.head
-        actions = self._core.entries_committed(entries, self._now())
+        previous_head = self._core.lineage.head
+        actions = self._core.on_entries_committed(entries, self._now())
         head = self._core.lineage.head
-        if head is not None and head is not before:
-            self._participating.lineage_went_on()
-            self._errands.mended("aggregation")  # a round has completed, under whichever leader
-            say_committed(self._core.lineage)
-        self._shells.mesh.level = self._core.studies.protocol
-        self.upgrade.found()
-        self._do(actions)
-        self._advance_sums()
+        if head is not None and head is not previous_head:
+            self._participant.on_round_committed()
+            self._executor.clear_fault("aggregation")  # a round has completed, under whichever leader
+            log_committed_round(self._core.lineage)
+        self._services.mesh.protocol_version = self._core.studies.protocol
+        self.upgrade.maybe_bootstrap()
+        self._dispatch(actions)
+        self._advance_secagg()
 
-    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
+    def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
         """Consensus callback: store committed entries and their certificate as audit evidence."""
-        self._shells.evidence.add(stretch, roll)
-        self._errands.aside(self._shells.evidence.write, ignore)
+        self._services.evidence.add(certified, voter_history)
+        self._executor.run_in_pool(self._services.evidence.flush, ignore)
 
-    def on_contradiction(self, found: Equivocation) -> None:
+    def on_equivocation(self, equivocation: Equivocation) -> None:
         """Consensus callback: store two conflicting signed statements as evidence of equivocation."""
-        self._shells.evidence.accuse(found.first, found.second)
-        self._errands.aside(self._shells.evidence.write, ignore)
+        self._services.evidence.add_equivocation(equivocation.first, equivocation.second)
+        self._executor.run_in_pool(self._services.evidence.flush, ignore)
 
     def on_members(self, members: Mapping[NodeName, Member]) -> None:
         """Consensus callback: the membership has changed."""
-        self.history.members(members.keys(), self._shells.wall().timestamp())
-        self._shells.mesh.set_members(members)
-        self._shells.verifier.set_members(members)
+        self.history.record_members(members.keys(), self._services.wall_clock().timestamp())
+        self._services.mesh.set_members(members)
+        self._services.verifier.set_members(members)
         # Learners do not count in rounds: they may not even be running.
-        membership = self._shells.consensus.status().membership
+        membership = self._services.consensus.status().membership
         voters = frozenset(membership.voters) & members.keys()
-        was_member, is_member = self._core.is_member, belongs(self._core.node, members, membership)
-        self._do(self._core.members_changed(voters, self._now(), is_member=is_member, liars=membership.liars))
+        was_member, is_member = self._core.is_member, is_cluster_member(self._core.node, members, membership)
+        self._dispatch(
+            self._core.on_members_changed(voters, self._now(), is_member=is_member, max_faulty=membership.max_faulty)
+        )
         if was_member and not is_member:
             log.warning("this node was removed from the cluster: stop it, or add it again")
         elif is_member and not was_member:
@@ -201,35 +215,35 @@ class Dispatcher:
 
     def restore(self, state: bytes) -> None:
         """Consensus callback: replace the state with a snapshot."""
-        self._do(self._core.restore(state, self._now()))
-        self._shells.mesh.level = self._core.studies.protocol
+        self._dispatch(self._core.restore(state, self._now()))
+        self._services.mesh.protocol_version = self._core.studies.protocol
         head = self._core.lineage.head
         if head is not None:
-            self._participating.lineage_went_on()
+            self._participant.on_round_committed()
             log.info("restored a snapshot at round %d, version %d", head.round, head.version)
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
         """Consensus callback: request a snapshot, because the leader has compacted entries that this node lacks."""
         log.info("requesting a consensus snapshot from %s: this node is far behind", ", ".join(nodes))
         for node in nodes:
-            self._shells.mesh.send(node, SnapshotRequest(self._core.term))
+            self._services.mesh.send(node, SnapshotRequest(self._core.term))
 
-    def wants(self, _: NodeName, label: MessageHeaders) -> str | None:
+    def skip_reason(self, _: NodeName, headers: MessageHeaders) -> str | None:
         """Mesh callback: return a reason to skip a message, based on its headers, or None to receive it.
 
         Envelopes for other nodes and statements from other terms are thus neither buffered nor decrypted.
         """
-        if label.key_id is not None:
-            is_for_leader = label.type == wire_tag(RelayedEnvelope) and label.key_id == self._outbound.leader_key_id
-            return None if is_for_leader or self._opens(label.key_id) else "an envelope for another key"
-        if label.type == wire_tag(MaskedUpdate) and not self._core.is_leading:
+        if headers.key_id is not None:
+            is_for_leader = headers.type == wire_tag(RelayedEnvelope) and headers.key_id == self._sender.leader_key_id
+            return None if is_for_leader or self._can_decrypt(headers.key_id) else "an envelope for another key"
+        if headers.type == wire_tag(MaskedUpdate) and not self._core.is_leading:
             return "a masked update for another leader"
-        if label.term not in {None, self._core.term}:
-            return f"a statement of term {label.term}"
+        if headers.term not in {None, self._core.term}:
+            return f"a statement of term {headers.term}"
         return None
 
-    def _opens(self, key_id: bytes) -> bool:
-        return key_id == self._core.aggregator.key_id or self._participating.awaits(key_id)
+    def _can_decrypt(self, key_id: bytes) -> bool:
+        return key_id == self._core.aggregator.key_id or self._participant.has_reply_key(key_id)
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:
         """Mesh callback: handle a message from an authenticated peer.
@@ -238,147 +252,149 @@ class Dispatcher:
             RemoteError: the message violates the protocol. The mesh rejects it and logs that once.
         """
         if not isinstance(message, ShutdownNotice):
-            self._core.aggregator.electorate.left_because.pop(peer, None)  # it may be back before it was seen as down
+            self._core.aggregator.membership.shutdown_reasons.pop(
+                peer, None
+            )  # it may be back before it was seen as down
         match message:
             case SignedStatement():
-                _, statement = self._shells.verifier.verify(message)
-                self._check_claim(peer, statement)
+                _, statement = self._services.verifier.verify(message)
+                self._check_statement_sender(peer, statement)
                 self._on_statement(statement, message.body)
             case EnvelopeMessage():
-                self._on_sealed(peer, message.envelope)
+                self._on_envelope(peer, message.envelope)
             case RelayedEnvelope():
-                self._outbound.hand_on(message)
+                self._sender.forward(message)
             case ModelStoredAck() | Participation() | UpdateReady():
-                self._do(self._core.aggregator.told(peer, message, self._now()))
+                self._dispatch(self._core.aggregator.on_member_message(peer, message, self._now()))
             case DirectModelRequest():
-                self._on_model_wanted(peer, message)
+                self._on_direct_model_request(peer, message)
             case SnapshotRequest() | SnapshotReply():
-                self._tell_consensus(peer, message)
+                self._on_snapshot_message(peer, message)
             case ForwardedRequest() | ForwardedReply():
-                self.requests.take(peer, message)
-            case UpgradeWanted() | UpgradeSigned():
+                self.requests.on_message(peer, message)
+            case UpgradeRequest() | UpgradeReply():
                 self.upgrade.on_message(peer, message)
             case Revocations() | ShutdownNotice() | NodeReport():
-                self._take_news(peer, message)
+                self._on_peer_notice(peer, message)
             case ResignRequest():
-                self._resign_for(peer, message.term)
+                self._on_resign_request(peer, message.term)
             case _:
-                self._on_exchange(peer, message)
+                self._on_exchange_message(peer, message)
 
-    def _on_exchange(self, peer: NodeName, message: ExchangeMessage) -> None:
+    def _on_exchange_message(self, peer: NodeName, message: ExchangeMessage) -> None:
         """Route a message that is specific to the sealed exchange or to secure aggregation."""
         match message:
             case TokenRequest():
-                self._sealed_leading.take(peer, message)
+                self._sealed_aggregator.on_token_request(peer, message)
             case TokenReply():
-                self._sealed_participating.take(peer, message)
+                self._sealed_participant.on_token_reply(peer, message)
             case MaskedUpdate():
-                self._adding.take(peer, message)
+                self._secagg_aggregator.on_masked_update(peer, message)
             case SharesStored() | SharesMissing():
-                self._adding.told(peer, message)
+                self._secagg_aggregator.on_share_status(peer, message)
             case AdvertiseKeys() | SeedShare() | MaskedUpdateAck() | SelfMaskSeeds():
-                self._sums.take(peer, message)
+                self._secagg_participant.on_message(peer, message)
             case _:
                 assert_never(message)
 
-    def _resign_for(self, peer: NodeName, term: Term) -> None:
+    def _on_resign_request(self, peer: NodeName, term: Term) -> None:
         """Resign at a peer's request. Rate-limited, or a peer could block all rounds by asking every leader."""
         if term != self._core.term or not self._core.is_leading:
             return
-        if self._resigned_for.allows(peer, self._now()):
+        if self._resign_throttle.allows(peer, self._now()):
             log.info("%s asked this node to resign", peer, extra={"peer": peer})
             self.resign()
         else:
-            reason = f"it already asked in the last {RESIGN_EVERY_S / 60:g} minutes; run p2pfl-node resign on this node"
-            self._errands.refused(f"a repeated resign request from {peer}", reason)
+            reason = f"it already asked in the last {RESIGN_REQUEST_INTERVAL_S / 60:g} minutes; run p2pfl-node resign on this node"
+            self._executor.log_rejection(f"a repeated resign request from {peer}", reason)
 
-    def _take_news(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:
+    def _on_peer_notice(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:
         if isinstance(message, NodeReport):
-            self.conditions.take(peer, message, self._shells.wall())
+            self.peer_reports.on_report(peer, message, self._services.wall_clock())
             return
         if isinstance(message, ShutdownNotice):
-            self._core.aggregator.electorate.left_because[peer] = message.reason
-            log.info("%s is shutting down: %s", peer, REASONS[message.reason], extra={"peer": peer})
+            self._core.aggregator.membership.shutdown_reasons[peer] = message.reason
+            log.info("%s is shutting down: %s", peer, ABSENCE_TEXTS[message.reason], extra={"peer": peer})
             return
         try:
-            self._shells.credentials.take_list(message.content)
+            self._services.credentials.install_crl(message.content)
         except StateError as error:
-            self._errands.failed("state", error)
+            self._executor.report_fault("state", error)
 
-    def _tell_consensus(self, peer: NodeName, message: SnapshotRequest | SnapshotReply) -> None:
+    def _on_snapshot_message(self, peer: NodeName, message: SnapshotRequest | SnapshotReply) -> None:
         match message:
             case SnapshotRequest():
-                content = self._shells.consensus.snapshot()
+                content = self._services.consensus.snapshot()
                 if content is not None:
-                    self._shells.mesh.send(peer, SnapshotReply(self._core.term, content))
+                    self._services.mesh.send(peer, SnapshotReply(self._core.term, content))
             case SnapshotReply():
-                self._shells.consensus.install(peer, message.snapshot)
+                self._services.consensus.install_snapshot(peer, message.snapshot)
 
     def tick(self) -> None:
         """Run the periodic work of the core and the handlers, and refresh the set of live peers."""
-        now, live = self._now(), self._shells.consensus.live_peers()
-        if self._shells.credentials.tick(now):
-            for news in self._shells.credentials.revocations():
-                self._shells.mesh.broadcast(news)
-        self.upgrade.found()
-        self.signing.tick()
+        now, live = self._now(), self._services.consensus.live_peers()
+        if self._services.credentials.tick(now):
+            for crl in self._services.credentials.revocations():
+                self._services.mesh.broadcast(crl)
+        self.upgrade.maybe_bootstrap()
+        self.validation.tick()
         self.requests.tick()
-        self._check_hours()
+        self._check_training_hours()
         self._check_trainer()
-        check_twins(self._shells.mesh, self._errands)
-        self._do(self._core.aggregator.live_changed(live, now))
-        self._do(self._core.tick(now))
-        self._participating.tick()
-        self._advance_sums()
+        check_duplicate_identities(self._services.mesh, self._executor)
+        self._dispatch(self._core.aggregator.on_live_peers_changed(live, now))
+        self._dispatch(self._core.tick(now))
+        self._participant.tick()
+        self._advance_secagg()
 
-    def _on_opened(self, peer: NodeName, content: ForAnExchange) -> None:
+    def _on_decrypted(self, peer: NodeName, content: ExchangeInput) -> None:
         """Route the decrypted content of an envelope to the handler of its exchange."""
         if isinstance(content, UnmaskShares):
-            self._adding.unlocked(peer, content)
+            self._secagg_aggregator.on_unmask_shares(peer, content)
         else:
-            self._sealed_leading.opened(content)
+            self._sealed_aggregator.on_update(content)
 
-    def _advance_sums(self) -> None:
-        self._sums.advance()
-        self._adding.advance()
+    def _advance_secagg(self) -> None:
+        self._secagg_participant.advance()
+        self._secagg_aggregator.advance()
 
-    def _check_hours(self) -> None:
+    def _check_training_hours(self) -> None:
         now = self._now()
-        self._do(self._core.participant.hours_changed(self._shells.hours.closed(now), now))
+        self._dispatch(self._core.participant.on_hours_changed(self._services.training_hours.blocked_until(now), now))
 
     def _check_trainer(self) -> None:
         """Track the availability of this site's trainer and the faults that it reports."""
-        work, standing = self._shells.participant_work, self._shells.trainer.standing()
-        if work.assignment is not None and work.assignment.problem:
-            self._errands.failed("checkpoint", OperatorError(work.assignment.problem))
+        jobs, status = self._services.participant_jobs, self._services.trainer.status()
+        if jobs.assignment is not None and jobs.assignment.problem:
+            self._executor.report_fault("checkpoint", OperatorError(jobs.assignment.problem))
         else:
-            self._errands.mended("checkpoint")
-        if standing != self._standing:
-            self._standing = standing
+            self._executor.clear_fault("checkpoint")
+        if status != self._trainer_status:
+            self._trainer_status = status
             for area in ("trainer", "task"):
-                if standing.missing == area:
-                    self._errands.failed(area, OperatorError(standing.reason))
+                if status.absence == area:
+                    self._executor.report_fault(area, OperatorError(status.reason))
                 else:
-                    self._errands.mended(area)
-            self._do(self._core.trainer_changed(standing, self._now()))
-        if standing.missing is not None:
-            work.give_up()
+                    self._executor.clear_fault(area)
+            self._dispatch(self._core.on_trainer_changed(status, self._now()))
+        if status.absence is not None:
+            jobs.pause_all()
 
-    def model_stored(self, digest: Digest) -> None:
+    def on_model_stored(self, digest: Digest) -> None:
         """Tell the core that the initial model of a study that this node is starting is durably stored."""
-        self._do(self._core.model_stored(digest, self._now()))
+        self._dispatch(self._core.on_model_stored(digest, self._now()))
 
     def resign(self) -> None:
         """Transfer leadership at the next safe point, if this node is the leader."""
-        self._do(self._core.resign(self._now()))
+        self._dispatch(self._core.resign(self._now()))
 
     def roll_back(self, version: Version, request: RequestId) -> None:
         """Start a rollback that an operator requested. Raises OperatorError if it is not possible."""
-        self._do(self._core.roll_back(version, self._now(), request))
+        self._dispatch(self._core.roll_back(version, self._now(), request))
 
     # --- mesh messages -----------------------------------------------------------------------------------------------
 
-    def _check_claim(self, peer: NodeName, statement: LeaderStatement) -> None:
+    def _check_statement_sender(self, peer: NodeName, statement: LeaderStatement) -> None:
         """Accept a statement only from its author. Signatures do not expire, so a peer could replay an old one.
 
         Also reject a node that claims another leader's term: each term has one leader (invariant 1).
@@ -388,63 +404,63 @@ class Dispatcher:
         if statement.term == self._core.term and self._core.leader not in {None, statement.leader}:
             raise RemoteError(f"statement: {statement.leader} claims to lead a term that {self._core.leader} leads")
 
-    def _on_statement(self, statement: LeaderStatement, body: memoryview = NOTHING) -> None:
+    def _on_statement(self, statement: LeaderStatement, body: memoryview = EMPTY_VIEW) -> None:
         if isinstance(statement, Cohort):
-            self._sums.heard(statement)
-        self._participating.heard(statement, body)
-        self._do(self._core.leader_said(statement, self._now(), with_body=bool(body)))
+            self._secagg_participant.on_cohort(statement)
+        self._participant.on_statement(statement, body)
+        self._dispatch(self._core.on_leader_statement(statement, self._now(), with_body=bool(body)))
 
-    def _on_sealed(self, peer: NodeName, envelope: memoryview) -> None:
+    def _on_envelope(self, peer: NodeName, envelope: memoryview) -> None:
         """Decrypt an envelope if it is for this node's leader key or for one of its outstanding reply keys."""
         key_id = parse_header(envelope).key_id
         if key_id == self._core.aggregator.key_id:
-            self._leading.open(peer, envelope)
-        elif self._participating.awaits(key_id):
-            self._participating.open_answer(peer, envelope, key_id)
+            self._aggregator.on_envelope(peer, envelope)
+        elif self._participant.has_reply_key(key_id):
+            self._participant.on_reply(peer, envelope, key_id)
 
-    def _on_model_wanted(self, peer: NodeName, wanted: DirectModelRequest) -> None:
+    def _on_direct_model_request(self, peer: NodeName, request: DirectModelRequest) -> None:
         """Serve an unencrypted request for a stored model: from the leader, or any peer while no leader key exists."""
-        has_key = self._core.participant.announcement is not None
-        if (peer == self._core.leader or not has_key) and wanted.digest in self._core.stored:
-            seal = functools.partial(self._shells.aggregator_work.supply, wanted, self._core.term)
-            failed = functools.partial(self._errands.envelope_failed, peer)
-            self._errands.aside(seal, functools.partial(self._outbound.answer, peer), failed)
+        has_key = self._core.participant.key_announcement is not None
+        if (peer == self._core.leader or not has_key) and request.digest in self._core.stored:
+            seal = functools.partial(self._services.aggregator_jobs.serve_model_directly, request, self._core.term)
+            on_error = functools.partial(self._executor.on_envelope_error, peer)
+            self._executor.run_in_pool(seal, functools.partial(self._sender.send_reply, peer), on_error)
 
     # --- action dispatch ---------------------------------------------------------------------------------------------
 
     def _fetch(self, digest: Digest) -> None:
-        self._do([FetchModel(digest)])
+        self._dispatch([FetchModel(digest)])
 
-    def _do(self, actions: Iterable[Action]) -> None:
+    def _dispatch(self, actions: Iterable[Action]) -> None:
         for action in actions:
-            self._carry_out(action)
+            self._execute(action)
 
-    def _carry_out(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
         if isinstance(action, LogMessage):
             log.log(logging.getLevelNamesMapping()[action.level.upper()], "%s", action.text)
             if action.at is not None:
                 self.history.add(action.at, action.text)
         elif isinstance(action, SubmitRequest):
-            self.requests.begin(action)
+            self.requests.submit_nowait(action)
         elif isinstance(action, RemoveModels):
-            self._shells.models.doom(action.digests)
-            self._errands.aside(self._shells.models.sweep, ignore)
+            self._services.models.mark_for_deletion(action.digests)
+            self._executor.run_in_pool(self._services.models.delete_marked, ignore)
         elif isinstance(action, ExchangeAction):
-            self._exchange(action)
-        elif isinstance(action, ParticipatingAction):
-            self._participating.perform(action)
-        elif isinstance(action, Aggregate) and self._adding.has(action.round):
-            self._adding.add_up(action)
+            self._execute_exchange_action(action)
+        elif isinstance(action, CommonParticipantAction):
+            self._participant.execute(action)
+        elif isinstance(action, Aggregate) and self._secagg_aggregator.handles_round(action.round):
+            self._secagg_aggregator.sum_updates(action)
         else:
-            self._leading.perform(action)
+            self._aggregator.execute(action)
 
-    def _exchange(self, action: ExchangeAction) -> None:
-        if isinstance(action, RequestToken | Deliver):
-            self._sealed_participating.perform(action)
-        elif isinstance(action, StartCollecting | SignToken | CountUpdate | SendReceipt):
-            self._sealed_leading.perform(action)
+    def _execute_exchange_action(self, action: ExchangeAction) -> None:
+        if isinstance(action, RequestToken | SendUpdate):
+            self._sealed_participant.execute(action)
+        elif isinstance(action, StartCollecting | SignToken | AddUpdate | SendReceipt):
+            self._sealed_aggregator.execute(action)
         else:
             raise TypeError(f"no handler for {action}")
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()

@@ -18,7 +18,7 @@ from appliance.crypto.envelope import key_pool
 from appliance.crypto.envelope.keys import Suite
 from appliance.exchange.interfaces import KeyPool, SiteTrainer
 from appliance.mesh import mesh
-from appliance.mesh.server import OnMessage, Spool, Wants
+from appliance.mesh.server import MessageFilter, OnMessage, Spool
 from appliance.node import interfaces
 from appliance.node.executor import WorkerThread
 from appliance.pki.identity import NodeIdentity
@@ -27,7 +27,7 @@ from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 
 
-class MakeMesh(Protocol):
+class MeshFactory(Protocol):
     """Creates a node's mesh endpoint. Implemented by ``appliance.mesh.mesh.HttpMesh``."""
 
     def __call__(
@@ -39,28 +39,28 @@ class MakeMesh(Protocol):
         max_message_bytes: int,
         on_message: OnMessage,
         clock: Clock,
-        wants: Wants,
+        wants: MessageFilter,
         spool: Spool,
         cluster: str,
     ) -> interfaces.Mesh: ...
 
 
-class MakeTrainer(Protocol):
+class TrainerFactory(Protocol):
     """Serves the API that this site's trainer connects to. Implemented by ``appliance.site.server.site_api``."""
 
     def __call__(
         self,
         models: ModelStore,
         updates: UpdateStore,
-        judgements: EvaluationStore,
+        evaluations: EvaluationStore,
         *,
         state: Path,
-        most_bytes: int,
+        max_bytes: int,
         clock: Clock,
     ) -> AbstractAsyncContextManager[SiteTrainer]: ...
 
 
-class MakeWorker(Protocol):
+class WorkerFactory(Protocol):
     """Starts a worker thread. Implemented by ``appliance.node.executor.WorkerThread``."""
 
     def __call__(self, name: str) -> interfaces.Worker: ...
@@ -74,9 +74,9 @@ class Environment:
         random: generates secrets, so only tests may replace it with a predictable generator.
     """
 
-    mesh: MakeMesh = mesh.HttpMesh
-    worker: MakeWorker = WorkerThread
-    trainer: MakeTrainer = server.site_api
+    mesh: MeshFactory = mesh.HttpMesh
+    worker: WorkerFactory = WorkerThread
+    trainer: TrainerFactory = server.serve_site_api
     keys: Callable[[int, int, Suite], KeyPool] = key_pool.RsaKeyPool
     clock: Clock = system_clock
     wall: WallClock = wall_clock

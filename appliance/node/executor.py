@@ -23,9 +23,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Job(Generic[T]):
-    work: Callable[[], T]
-    done: Callable[[T], object]
-    failed: Callable[[Exception], None]
+    run: Callable[[], T]
+    on_done: Callable[[T], object]
+    on_error: Callable[[Exception], None]
 
 
 class WorkerThread:
@@ -57,14 +57,16 @@ class WorkerThread:
         since = self._busy_since
         return 0.0 if since is None else time.monotonic() - since
 
-    def submit(self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None]) -> None:
+    def submit(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
+    ) -> None:
         """Run ``job`` on the thread, then call ``on_done`` or ``on_error`` on the event loop."""
         if not self._closed:
-            self._jobs.put(_Job(work, done, failed))  # type: ignore[arg-type]  # the queue erases each job's T
+            self._jobs.put(_Job(job, on_done, on_error))  # type: ignore[arg-type]  # the queue erases each job's T
 
-    def tell(self, callback: Callable[[T], object], value: T) -> None:
+    def call_on_loop(self, callback: Callable[[T], object], value: T) -> None:
         """Schedule a callback on the event loop, so that a job can report progress. Thread-safe."""
-        self._report(callback, value)
+        self._post_to_loop(callback, value)
 
     async def close(self, timeout_s: float) -> bool:
         """Drop queued jobs and stop the thread; return whether it stopped in time."""
@@ -83,26 +85,26 @@ class WorkerThread:
         while (job := self._jobs.get()) is not None:
             self._busy_since = time.monotonic()
             try:
-                result = job.work()
+                result = job.run()
             except Exception as error:  # the submitter handles the failure; it must not kill the thread
-                self._report(job.failed, error)
+                self._post_to_loop(job.on_error, error)
             else:
-                self._report(job.done, result)
+                self._post_to_loop(job.on_done, result)
                 del result  # an idle thread must not keep a model in memory
             self._busy_since = None
             del job
 
-    def _report(self, callback: Callable[[T], object], value: T) -> None:
+    def _post_to_loop(self, callback: Callable[[T], object], value: T) -> None:
         # The loop is closed only when the process is exiting, and then the result is not needed.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._deliver, callback, value)
+            self._loop.call_soon_threadsafe(self._invoke, callback, value)
 
-    def _deliver(self, callback: Callable[[T], object], value: T) -> None:
+    def _invoke(self, callback: Callable[[T], object], value: T) -> None:
         if not self._closed:
             callback(value)
 
 
-REFUSALS_EVERY_S = 60.0
+REJECTION_LOG_INTERVAL_S = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -118,45 +120,45 @@ class Executor:
         """``aggregator``: the thread for jobs that must run in order."""
         self._aggregator = aggregator
         self._clock = clock
-        self._refusals = Throttle(REFUSALS_EVERY_S)
+        self._rejection_throttle = Throttle(REJECTION_LOG_INTERVAL_S)
         self._tasks: set[asyncio.Task[None]] = set()
         self.faults: dict[str, str] = {}
 
-    def on_aggregator(
-        self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None] | None = None
+    def run_on_aggregator(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
     ) -> None:
         """Run a job on the aggregator thread, after all jobs submitted earlier."""
-        self._aggregator.submit(work, done, failed or functools.partial(self.failed, "aggregation"))
+        self._aggregator.submit(job, on_done, on_error or functools.partial(self.report_fault, "aggregation"))
 
-    def aside(
-        self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None] | None = None
+    def run_in_pool(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
     ) -> None:
         """Run a short job in the thread pool, so that it does not queue behind training."""
-        self.keep(self._aside(work, done, failed or functools.partial(self.failed, "state")))
+        self.spawn(self._run_in_pool(job, on_done, on_error or functools.partial(self.report_fault, "state")))
 
-    async def _aside(
-        self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None]
+    async def _run_in_pool(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
     ) -> None:
         try:
-            result = await asyncio.to_thread(work)
+            result = await asyncio.to_thread(job)
         except Exception as error:  # the submitter handles the failure; it must not stop the node
-            failed(error)
+            on_error(error)
         else:
-            done(result)
+            on_done(result)
 
-    def keep(self, work: Coroutine[object, object, None]) -> None:
+    def spawn(self, coroutine: Coroutine[object, object, None]) -> None:
         """Run a coroutine as a background task. An exception from it is a bug, and stops the node."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             loop = asyncio.get_running_loop()
             loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
-    def failed(self, area: str, error: Exception) -> None:
+    def report_fault(self, area: str, error: Exception) -> None:
         """Record a local fault: log it once, and show it in ``status`` until it is cleared.
 
         All storage errors share the area ``state``, which is cleared when a model is next stored. Training is the
@@ -164,26 +166,26 @@ class Executor:
         """
         if isinstance(error, StateError) and area not in {"training", "checkpoint"}:
             area = "state"
-        expected = isinstance(error, ApplianceError)
-        text = str(error) if expected else f"{type(error).__name__}: {error}"
+        is_expected = isinstance(error, ApplianceError)
+        text = str(error) if is_expected else f"{type(error).__name__}: {error}"
         if self.faults.get(area) != text:
             self.faults[area] = text
-            log.error("%s: %s", area, text, exc_info=None if expected else error)
+            log.error("%s: %s", area, text, exc_info=None if is_expected else error)
 
-    def refused(self, what: str, reason: str) -> None:
+    def log_rejection(self, subject: str, reason: str) -> None:
         """Log rejected input. Each message appears at most once a minute, so that a peer can't flood the log."""
-        if self._refusals.allows((what, reason), self._clock()):
-            todo = "if this persists, compare the nodes' versions and check their logs"
-            log.warning("rejected %s: %s; %s (logged at most once a minute)", what, reason, todo)
+        if self._rejection_throttle.allows((subject, reason), self._clock()):
+            remedy = "if this persists, compare the nodes' versions and check their logs"
+            log.warning("rejected %s: %s; %s (logged at most once a minute)", subject, reason, remedy)
 
-    def envelope_failed(self, peer: NodeName, error: Exception) -> None:
+    def on_envelope_error(self, peer: NodeName, error: Exception) -> None:
         """Report an envelope that could not be opened, as invalid input or as a local fault."""
         if isinstance(error, RemoteError):
-            self.refused(f"an envelope delivered by {peer}", error.reason)
+            self.log_rejection(f"an envelope delivered by {peer}", error.reason)
         else:
-            self.failed("mesh", error)
+            self.report_fault("mesh", error)
 
-    def mended(self, area: str) -> None:
+    def clear_fault(self, area: str) -> None:
         """Clear the fault of an area, and log the recovery if there was one."""
         if self.faults.pop(area, None) is not None:
             log.info("%s: recovered", area)

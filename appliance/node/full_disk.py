@@ -15,21 +15,21 @@ from appliance.common.errors import DiskFullError, StateError
 from appliance.storage.files import write_fully
 from appliance.systemd.notify import Notifier
 
-PROBE_EVERY_S = 5.0
+PROBE_INTERVAL_S = 5.0
 PROBE_BYTES = 8 * 2**20
 """Free space required for a restart: more than one of the paper's models plus the next log entries."""
 
 log = logging.getLogger(__name__)
 
 
-async def run_while_space_lasts(
+async def run_with_full_disk_retry(
     run: Callable[[], Awaitable[None]],
     *,
     state: Path,
-    tell: Callable[[str], None],
+    set_unavailable: Callable[[str], None],
     stop: asyncio.Event,
     notifier: Notifier,
-    probe_every_s: float = PROBE_EVERY_S,
+    probe_interval_s: float = PROBE_INTERVAL_S,
 ) -> None:
     """Run the node until ``stop`` is set. Whenever its disk fills up, wait for space and run it again.
 
@@ -45,33 +45,33 @@ async def run_while_space_lasts(
         notifier.status(f"waiting: {reason}")
         # Report readiness, or systemd would kill the process when its start timeout expires.
         notifier.ready()
-        tell(f"{reason}; this node is waiting for space and will resume automatically")
-        await _wait(state, stop, notifier, probe_every_s)
+        set_unavailable(f"{reason}; this node is waiting for space and will resume automatically")
+        await _wait_for_space(state, stop, notifier, probe_interval_s)
         if stop.is_set():
             return None
         log.info("disk space is available again: starting")
-        tell("the node is starting")
+        set_unavailable("the node is starting")
 
 
-async def _wait(state: Path, stop: asyncio.Event, notifier: Notifier, probe_every_s: float) -> None:
+async def _wait_for_space(state: Path, stop: asyncio.Event, notifier: Notifier, probe_interval_s: float) -> None:
     while not stop.is_set() and not await asyncio.to_thread(has_space, state):
-        notifier.alive()
+        notifier.ping_watchdog()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(probe_every_s, notifier.watchdog_interval_s or probe_every_s)):
+            async with asyncio.timeout(min(probe_interval_s, notifier.watchdog_interval_s or probe_interval_s)):
                 await stop.wait()
 
 
-def has_space(folder: Path) -> bool:
+def has_space(directory: Path) -> bool:
     """Return whether a file of ``PROBE_BYTES`` fits. Writes a temporary file, since only that detects a quota.
 
     Raises StateError if the directory is not writable for another reason.
     """
     try:
-        with tempfile.TemporaryFile(prefix=".space.", dir=folder, buffering=0) as file:
+        with tempfile.TemporaryFile(prefix=".space.", dir=directory, buffering=0) as file:
             write_fully(file.fileno(), bytes(PROBE_BYTES))
             os.fsync(file.fileno())
     except OSError as error:
         if DiskFullError.is_cause_of(error):
             return False
-        raise StateError(f"can't write to {folder}: {error.strerror or error}") from error
+        raise StateError(f"can't write to {directory}: {error.strerror or error}") from error
     return True

@@ -13,31 +13,31 @@ from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Term
 from appliance.common.settings import Rounds
 from appliance.common.study import Study
 from appliance.config.config import Config
-from appliance.config.reload import reloaded
-from appliance.evidence.export import evidence_of
+from appliance.config.reload import merge_reloadable
+from appliance.evidence.export import build_evidence
 from appliance.exchange.interfaces import KeyPool
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.requests import members_view
-from appliance.node.monitoring.history import Elections
+from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.monitoring.log_events import ProblemLogger, SlowWaitLogger
-from appliance.node.monitoring.peer_reports import condition_of
+from appliance.node.monitoring.peer_reports import build_node_report
 from appliance.node.monitoring.stall_detection import (
-    AGGREGATOR_HANGS_AFTER_S,
-    CONSENSUS_HANGS_AFTER_S,
+    AGGREGATOR_HANG_TIMEOUT_S,
+    CONSENSUS_HANG_TIMEOUT_S,
     HangDetector,
     StallTimer,
-    forsakes_leader,
+    is_leader_stalled,
 )
 from appliance.node.monitoring.status import (
-    PeerWatch,
+    PeerLiveness,
+    build_status,
+    current_round,
+    current_waits,
     lineage_view,
-    round_of,
-    status_of,
     study_views,
     summary,
     usual_waits_s,
-    waits,
 )
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
@@ -62,9 +62,9 @@ from appliance.storage.checksummed import Absent
 from appliance.systemd.notify import Notifier
 
 TICK_S = 0.1
-LOOK_EVERY_S = 1.0
+HEALTH_CHECK_INTERVAL_S = 1.0
 """Interval between checks for problems, so that their start times are right even if nobody requests the status."""
-RESIGN_WITHIN_S = 4.0
+RESIGN_TIMEOUT_S = 4.0
 
 log = logging.getLogger(__name__)
 
@@ -77,76 +77,76 @@ class RunningNode:
         config: Config,
         *,
         core: NodeCore,
-        shells: Services,
-        conductor: Dispatcher,
-        starting: StudyStarter,
+        services: Services,
+        dispatcher: Dispatcher,
+        study_starter: StudyStarter,
         faults: dict[str, str],
-        elections: Elections,
-        pool: KeyPool,
-        reread: Callable[[], Config],
+        elections: ElectionHistory,
+        key_pool: KeyPool,
+        load_config: Callable[[], Config],
     ) -> None:
         """``load_config``: reads the configuration file again; raises ConfigurationError."""
-        self._reread = reread
+        self._load_config = load_config
         self._config = config
         self._core = core
-        self._shells = shells
-        self._conductor = conductor
-        self._starting = starting
+        self._services = services
+        self._dispatcher = dispatcher
+        self._study_starter = study_starter
         self._faults = faults
         self._elections = elections
-        self._pool = pool
-        self._started = shells.clock()
-        self._peers = PeerWatch(tuple(shells.mesh.peers), self._started)
-        self._patience = SlowWaitLogger()
-        self._since = FirstSeenTracker()
-        self._news = ProblemLogger()
-        self._overdue, self._overdue_s = StallTimer(self._started), 0.0
-        self._forsaken: Term = 0
-        self._next_look = self._started
-        self._next_ping = self._started
-        self._consensus_pulse = HangDetector(CONSENSUS_HANGS_AFTER_S, self._started)
+        self._key_pool = key_pool
+        self._started_at = services.clock()
+        self._peers = PeerLiveness(tuple(services.mesh.peers), self._started_at)
+        self._slow_wait_logger = SlowWaitLogger()
+        self._first_seen = FirstSeenTracker()
+        self._problem_logger = ProblemLogger()
+        self._stall_timer, self._overdue_s = StallTimer(self._started_at), 0.0
+        self._lease_revoked_term: Term = 0
+        self._next_health_check = self._started_at
+        self._next_watchdog_ping = self._started_at
+        self._consensus_hang_detector = HangDetector(CONSENSUS_HANG_TIMEOUT_S, self._started_at)
 
     # --- operator API ------------------------------------------------------------------------------------------------
 
     def status(self) -> Status:
-        now, disk = self._shells.clock(), self._disk()
-        status = status_of(
+        now, disk = self._services.clock(), self._disk_usage()
+        status = build_status(
             self._core,
             self._peers,
             now=now,
-            started=self._started,
-            today=self._shells.wall(),
-            expires_at=self._shells.credentials.identity.expires_at,
-            authority_expires_at=self._shells.credentials.identity.authority_expires_at,
-            turns=self._shells.consensus.status().turns,
-            reply_keys_ready=self._pool.level,
-            progress=self._shells.participant_work.progress,
+            started=self._started_at,
+            wall_now=self._services.wall_clock(),
+            expires_at=self._services.credentials.identity.expires_at,
+            ca_expires_at=self._services.credentials.identity.ca_expires_at,
+            turns=self._services.consensus.status().turns,
+            reply_keys_ready=self._key_pool.available,
+            progress=self._services.participant_jobs.progress,
             update=self._latest_update(),
-            judgement=self._shells.participant_work.judgements.get(self._core.studies.latest or ""),
+            evaluation=self._services.participant_jobs.evaluations.get(self._core.studies.latest or ""),
             network=self._network(),
             faults=self._all_faults,
             disk=disk,
-            is_beginning=self._starting.is_beginning,
+            is_starting_first_study=self._study_starter.is_starting_first_study,
             cluster=self._config.cluster.name,
             engine=self._config.consensus.engine,
-            nodes=self._machines(disk),
+            nodes=self._node_views(disk),
         )
-        return msgspec.structs.replace(self._since.dated(status, now), overdue_s=self._overdue_s)
+        return msgspec.structs.replace(self._first_seen.add_durations(status, now), overdue_s=self._overdue_s)
 
-    def _condition(self, disk: DiskView | None) -> NodeReport:
-        return condition_of(
+    def _own_report(self, disk: DiskView | None) -> NodeReport:
+        return build_node_report(
             self._config.cluster.name,
             self._config.state,
-            now=self._shells.wall(),
-            certificate_ends=self._shells.credentials.identity.expires_at,
+            now=self._services.wall_clock(),
+            certificate_expires_at=self._services.credentials.identity.expires_at,
             disk=disk,
-            missing=self._shells.trainer.standing().missing,
+            missing=self._services.trainer.status().absence,
         )
 
-    def _machines(self, disk: DiskView | None) -> dict[NodeName, NodeView]:
-        return self._conductor.conditions.views(self._core.node, self._condition(disk), self.members())
+    def _node_views(self, disk: DiskView | None) -> dict[NodeName, NodeView]:
+        return self._dispatcher.peer_reports.views(self._core.node, self._own_report(disk), self.members())
 
-    def _disk(self) -> DiskView | None:
+    def _disk_usage(self) -> DiskView | None:
         with contextlib.suppress(OSError):
             usage = shutil.disk_usage(self._config.state)
             return DiskView(usage.free, usage.total)
@@ -154,48 +154,54 @@ class RunningNode:
 
     @property
     def _all_faults(self) -> dict[str, str]:
-        keys = {"keys": self._pool.fault} if self._pool.fault else {}
-        return {**self._faults, **self._shells.consensus.faults, **self._conductor.signing.faults, **keys}
+        keys = {"keys": self._key_pool.fault} if self._key_pool.fault else {}
+        return {**self._faults, **self._services.consensus.faults, **self._dispatcher.validation.faults, **keys}
 
     def _latest_update(self) -> UpdateView | None:
-        assignment, samples = self._shells.participant_work.latest or (None, 0)
-        if assignment is None or assignment.quality is None:
+        assignment, samples = self._services.participant_jobs.latest or (None, 0)
+        if assignment is None or assignment.validation_metrics is None:
             return None
-        return UpdateView(assignment.order.round, samples, assignment.quality.accuracy, assignment.quality.loss)
+        return UpdateView(
+            assignment.order.round, samples, assignment.validation_metrics.accuracy, assignment.validation_metrics.loss
+        )
 
     def _network(self) -> NetworkView:
-        refused = {peer or "strangers": count for peer, count in self._shells.consensus.refused.items()}
-        mesh = self._shells.mesh
-        return NetworkView(mesh.unreachable, mesh.lost, refused, mesh.ways)
+        rejected = {peer or "strangers": count for peer, count in self._services.consensus.rejected_counts.items()}
+        mesh = self._services.mesh
+        return NetworkView(mesh.unreachable, mesh.lost, rejected, mesh.routes)
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
 
         Raises OperatorError if the study does not exist.
         """
-        judgement = self._shells.participant_work.judgements.get(study or self._core.studies.latest or "")
-        return lineage_view(self._lineage_of(study), self._core.stored, newest, judgement)
+        evaluation = self._services.participant_jobs.evaluations.get(study or self._core.studies.latest or "")
+        return lineage_view(self._get_lineage(study), self._core.stored, newest, evaluation)
 
-    def _lineage_of(self, study: StudyName | None) -> Lineage:
+    def _get_lineage(self, study: StudyName | None) -> Lineage:
         if study is None:
             return self._core.lineage
-        found = self._core.studies.by_name.get(study)
-        if found is None:
+        state = self._core.studies.by_name.get(study)
+        if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
-        return found.lineage
+        return state.lineage
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
-        machines = self._machines(None)
-        views = {view.name: view for view in study_views(self._core, self._peers, self._shells.wall(), machines)}
+        node_views = self._node_views(None)
+        views = {
+            view.name: view for view in study_views(self._core, self._peers, self._services.wall_clock(), node_views)
+        }
         return [
-            StudyDetails(views[name], found.study, found.digest, found.by, found.at, found.first.columns)
-            for name, found in self._core.studies.by_name.items()
+            StudyDetails(
+                views[name], state.study, state.digest, state.started_by, state.started_at, state.initial.columns
+            )
+            for name, state in self._core.studies.by_name.items()
         ]
 
-    async def keep_model(self, content: bytes) -> Digest:
+    async def store_initial_model(self, content: bytes) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
-        return await self._starting.keep(content)
+        return await self._study_starter.store_initial_model(content)
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
         """Start a study in the cluster. ``initial``: the digest of its initial model, if the study names a file.
@@ -203,15 +209,15 @@ class RunningNode:
         Raises OperatorError.
         """
         self._require_membership()
-        await self._starting.start(study, initial)
+        await self._study_starter.start(study, initial)
 
-    async def ask(self, request: Request) -> None:
+    async def submit_request(self, request: Request) -> None:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""
         self._require_membership()
-        if isinstance(request, RemoveMember) and request.node not in self._shells.consensus.status().membership.names:
+        if isinstance(request, RemoveMember) and request.node not in self._services.consensus.status().membership.names:
             # Reject it here: the leader would treat the node as one that was just removed.
             raise OperatorError(f"{request.node} is not a member of the cluster")
-        await self._conductor.requests.ask(request)
+        await self._dispatcher.requests.submit(request)
 
     def _require_membership(self) -> None:
         if not self._core.is_member:
@@ -219,7 +225,7 @@ class RunningNode:
 
     def history(self) -> list[EventView]:
         """Return the recent events, oldest first."""
-        return self._conductor.history.events(self._core.studies.by_name.values())
+        return self._dispatcher.history.events(self._core.studies.by_name.values())
 
     def elections(self) -> bytes:
         """Return the observed role changes as a JSON array."""
@@ -227,61 +233,61 @@ class RunningNode:
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
         """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
-        lineage = self._lineage_of(study)
+        lineage = self._get_lineage(study)
         best = () if lineage.best is None else (lineage.best[0],)
         for committed in (*best, *reversed(lineage.models)):
-            content = await asyncio.to_thread(self._shells.models.get, committed.digest)
+            content = await asyncio.to_thread(self._services.models.get, committed.digest)
             if not isinstance(content, Absent):
                 return committed.digest, content
         return None
 
-    async def model_of(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
         """Return the committed model with a version or digest. Raises OperatorError if it is not stored here."""
-        lineage = self._lineage_of(study)
+        lineage = self._get_lineage(study)
         # Limit the length: no version has that many digits, and parsing a huge number is slow.
-        model = lineage.at(int(which)) if which.isascii() and which.isdigit() and len(which) < 20 else None
-        known = which in {model.digest for model in lineage.models}
-        if model is None and not known:
+        model = lineage.get(int(which)) if which.isascii() and which.isdigit() and len(which) < 20 else None
+        is_known_digest = which in {model.digest for model in lineage.models}
+        if model is None and not is_known_digest:
             raise OperatorError(f"{which[:100]} is neither a version nor a digest in the lineage")
         digest = which if model is None else model.digest
-        content = await asyncio.to_thread(self._shells.models.get, digest)
+        content = await asyncio.to_thread(self._services.models.get, digest)
         if isinstance(content, Absent):
             raise OperatorError(f"model {which} is not stored on this node; see p2pfl-node model list")
         return digest, content
 
     async def evidence(self, study: StudyName) -> bytes:
         """Export the audit evidence for a study's models. Raises OperatorError if there is none."""
-        found = self._core.studies.by_name.get(study)
-        if found is None:
+        state = self._core.studies.by_name.get(study)
+        if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         if self._config.consensus.engine == "raftos":
             raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
-        lineage, sites, certificates = found.lineage.entries, dict(found.sites), self._shells.signatures.certificates
+        lineage, sites, certificates = state.lineage.entries, dict(state.approvals), self._services.signer.certificates
 
-        def work() -> bytes:
-            return evidence_of(
-                found.study,
+        def export() -> bytes:
+            return build_evidence(
+                state.study,
                 lineage,
                 sites,
-                kept=self._shells.evidence.read(),
+                stored=self._services.evidence.read(),
                 certificates=certificates,
                 cluster=self._config.cluster.name,
-                started=(found.by, found.at),
+                started=(state.started_by, state.started_at),
             )
 
-        return await asyncio.to_thread(work)
+        return await asyncio.to_thread(export)
 
     def resign(self) -> str | None:
         """Ask the leader to transfer leadership. Return the reason if that is not possible, else None."""
         leader, term = self._core.leader, self._core.term
         if leader is None or not self._core.is_member:
             return "there is no leader"
-        if not self._has_heirs:
+        if not self._has_other_voters:
             return "the cluster has only one node, so leadership can't be transferred"
         if leader == self._core.node:
-            self._conductor.resign()
+            self._dispatcher.resign()
         else:
-            self._shells.mesh.send(leader, ResignRequest(term))
+            self._services.mesh.send(leader, ResignRequest(term))
         return None
 
     def reload(self) -> ReloadedView:
@@ -291,22 +297,22 @@ class RunningNode:
             OperatorError: the file is unusable. The current configuration stays in effect.
         """
         try:
-            found = reloaded(self._config, self._reread())
+            result = merge_reloadable(self._config, self._load_config())
         except OperatorError as error:
             log.error("reload: %s; keeping the current configuration: fix the file and reload again", error)
             raise
-        self._config = found.config
-        self._shells.hours.set(found.config.trainer.hours)
-        logging.getLogger().setLevel(found.config.logging.level.upper())
-        for change in found.applied:
+        self._config = result.config
+        self._services.training_hours.set(result.config.trainer.hours)
+        logging.getLogger().setLevel(result.config.logging.level.upper())
+        for change in result.applied:
             log.info("reload: %s", change)
-        for key in found.at_restart:
+        for key in result.needs_restart:
             log.warning("reload: %s has changed: restart the node to apply it", key)
-        if not found.applied and not found.at_restart:
+        if not result.applied and not result.needs_restart:
             log.info("reload: nothing has changed")
-        return ReloadedView(found.applied, found.at_restart)
+        return ReloadedView(result.applied, result.needs_restart)
 
-    def hang_up(self) -> None:
+    def on_sighup(self) -> None:
         """Reload the configuration. An unusable file is only logged."""
         with contextlib.suppress(OperatorError):
             self.reload()
@@ -314,27 +320,27 @@ class RunningNode:
     def log_fields(self) -> dict[str, object]:
         """Return the structured fields that are added to each journal entry."""
         core = self._core
-        return {"node": core.node, "role": core.role.value, "term": core.term, "round": round_of(core)}
+        return {"node": core.node, "role": core.role.value, "term": core.term, "round": current_round(core)}
 
     def revoke(self, content: bytes) -> None:
         """Install a newer CRL and broadcast it to the peers. Raises OperatorError."""
         try:
-            if not self._shells.credentials.take_list(content):
+            if not self._services.credentials.install_crl(content):
                 raise OperatorError("this node already knows this revocation list, or a newer one")
         except RemoteError as error:
             raise OperatorError(error.reason) from None
 
     def members(self) -> MembersView:
         """Return the committed membership, as known to this node."""
-        membership = self._shells.consensus.status().membership
+        membership = self._services.consensus.status().membership
         view = members_view(membership, self._config.cluster)
         removals = self._core.studies.removals
-        return msgspec.structs.replace(view, removals=dict(removals), askers_needed=membership.liars + 1)
+        return msgspec.structs.replace(view, removals=dict(removals), askers_needed=membership.max_faulty + 1)
 
     @property
-    def _has_heirs(self) -> bool:
+    def _has_other_voters(self) -> bool:
         """Whether there is another voter, to which leadership could be transferred."""
-        return bool(self._shells.consensus.status().membership.voters.keys() - {self._core.node})
+        return bool(self._services.consensus.status().membership.voters.keys() - {self._core.node})
 
     # --- main loop ---------------------------------------------------------------------------------------------------
 
@@ -344,7 +350,7 @@ class RunningNode:
         Raises:
             StateError: the consensus log can't be written.
         """
-        consensus = asyncio.ensure_future(self._shells.consensus.wait())
+        consensus = asyncio.ensure_future(self._services.consensus.wait())
         stopped = asyncio.ensure_future(stop.wait())
         try:
             while not stopped.done() and not consensus.done():
@@ -353,91 +359,91 @@ class RunningNode:
             if consensus.done():
                 consensus.result()  # raise before reporting a stop, or systemd would kill a node that waits for space
             notifier.stopping()
-            await self._hand_over()
-            self._shells.mesh.broadcast(ShutdownNotice("stopped"))
+            await self._transfer_leadership()
+            self._services.mesh.broadcast(ShutdownNotice("stopped"))
         except DiskFullError:
-            self._shells.mesh.broadcast(ShutdownNotice("disk"))
+            self._services.mesh.broadcast(ShutdownNotice("disk"))
             raise
         finally:
             stopped.cancel()
             consensus.cancel()
 
     def _tick(self, notifier: Notifier) -> None:
-        now = self._shells.clock()
-        self._peers.set_peers(self._shells.mesh.peers, now)
-        came, went = self._peers.observe(self._shells.consensus.live_peers(), now)
-        for peer in sorted(came):
+        now = self._services.clock()
+        self._peers.set_peers(self._services.mesh.peers, now)
+        came_up, went_down = self._peers.observe(self._services.consensus.live_peers(), now)
+        for peer in sorted(came_up):
             log.debug("%s is up", peer, extra={"peer": peer})
-        for peer in sorted(went):
+        for peer in sorted(went_down):
             log.debug("%s is down", peer, extra={"peer": peer})
-        self._conductor.tick()
-        self._starting.tick()
+        self._dispatcher.tick()
+        self._study_starter.tick()
         usual = usual_waits_s(self._core)
-        for line in self._patience.lines(waits(self._core, self._peers, now), usual, now):
+        for line in self._slow_wait_logger.lines(current_waits(self._core, self._peers, now), usual, now):
             log.info("%s", line)
-        self._tell_condition(came, now)
-        if now >= self._next_look:
-            self._next_look = Monotonic(now + LOOK_EVERY_S)
-            self._look(now)
+        self._broadcast_report(came_up, now)
+        if now >= self._next_health_check:
+            self._next_health_check = Monotonic(now + HEALTH_CHECK_INTERVAL_S)
+            self._check_health(now)
         notifier.status("; ".join([summary(self._core, self._peers), *self._all_faults.values()]))
-        if notifier.watchdog_interval_s is not None and now >= self._next_ping and self._goes_on(now):
-            notifier.alive()
-            self._next_ping = Monotonic(now + notifier.watchdog_interval_s)
+        if notifier.watchdog_interval_s is not None and now >= self._next_watchdog_ping and self._is_responsive(now):
+            notifier.ping_watchdog()
+            self._next_watchdog_ping = Monotonic(now + notifier.watchdog_interval_s)
 
-    def _tell_condition(self, came: Collection[NodeName], now: Monotonic) -> None:
-        mesh = self._shells.mesh
-        if came or now >= self._next_look:
-            mine = self._condition(self._disk())
-            if audience := self._conductor.conditions.audience(mine, mesh.peers, came, now):
-                mesh.broadcast(mine, to=audience)
+    def _broadcast_report(self, came_up: Collection[NodeName], now: Monotonic) -> None:
+        mesh = self._services.mesh
+        if came_up or now >= self._next_health_check:
+            report = self._own_report(self._disk_usage())
+            if recipients := self._dispatcher.peer_reports.due_recipients(report, mesh.peers, came_up, now):
+                mesh.broadcast(report, to=recipients)
 
-    def _look(self, now: Monotonic) -> None:
-        self._shells.trainer.spare = self._spare_time(now)
-        status, study = self.status(), self._core.present_study
+    def _check_health(self, now: Monotonic) -> None:
+        self._services.trainer.idle_policy = self._idle_policy(now)
+        status, study = self.status(), self._core.current_study
         rounds = Rounds() if study is None else study.rounds
-        self._overdue_s = self._overdue.observe(status, rounds, now)
-        if forsakes_leader(status, rounds, self._overdue_s):
-            self._forsake_leader()
-        elif self._forsaken and self._overdue_s == 0:
-            self._forsaken = 0
-            self._shells.consensus.restore_lease()
-        for line in self._news.lines(status):
-            about = {"peer": line.node} if line.node else {}
-            log.log(line.level, "%s%s", line.text, line.more, extra={"is_news": True, **about})
-            self._conductor.history.add(status.at, line.text)
+        self._overdue_s = self._stall_timer.observe(status, rounds, now)
+        if is_leader_stalled(status, rounds, self._overdue_s):
+            self._revoke_leader_lease()
+        elif self._lease_revoked_term and self._overdue_s == 0:
+            self._lease_revoked_term = 0
+            self._services.consensus.restore_lease()
+        for line in self._problem_logger.lines(status):
+            fields = {"peer": line.node} if line.node else {}
+            log.log(line.level, "%s%s", line.text, line.details, extra={"is_news": True, **fields})
+            self._dispatcher.history.add(status.at, line.text)
 
-    def _forsake_leader(self) -> None:
+    def _revoke_leader_lease(self) -> None:
         """Stop honouring the leader's lease. If enough nodes do so, they elect a new leader."""
-        self._shells.consensus.forsake()
-        if self._forsaken != self._core.term:
-            self._forsaken = self._core.term
+        self._services.consensus.revoke_lease()
+        if self._lease_revoked_term != self._core.term:
+            self._lease_revoked_term = self._core.term
             text = "no round has completed under %s for too long: allowing the election of another leader"
             log.warning(text, self._core.leader)
 
-    def _spare_time(self, now: Monotonic) -> IdlePolicy:
+    def _idle_policy(self, now: Monotonic) -> IdlePolicy:
         """Return the policy for the trainer's idle time. Without a leader, the studies may be stale and are omitted."""
         studies = self._core.studies.by_name
         return IdlePolicy(
-            may_train=self._shells.hours.closed(now) is None,
-            is_idle=not any(found.state == "open" for found in studies.values()),
-            studies=None if self._core.leader is None else {name: found.digest for name, found in studies.items()},
+            may_train=self._services.training_hours.blocked_until(now) is None,
+            is_idle=not any(state.state == "open" for state in studies.values()),
+            studies=None if self._core.leader is None else {name: state.digest for name, state in studies.items()},
         )
 
-    def _goes_on(self, now: Monotonic) -> bool:
+    def _is_responsive(self, now: Monotonic) -> bool:
         """Return whether consensus and both worker threads are responsive. The event loop is, since it runs this."""
-        participant, aggregator = self._shells.participant, self._shells.aggregator
-        agrees = self._consensus_pulse.moves(self._shells.consensus.ticks, now)
-        aggregates = aggregator.busy_s < AGGREGATOR_HANGS_AFTER_S
-        return agrees and aggregates and participant.is_alive and aggregator.is_alive
+        participant, aggregator = self._services.participant_thread, self._services.aggregator_thread
+        consensus_ok = self._consensus_hang_detector.is_progressing(self._services.consensus.ticks, now)
+        aggregator_ok = aggregator.busy_s < AGGREGATOR_HANG_TIMEOUT_S
+        return consensus_ok and aggregator_ok and participant.is_alive and aggregator.is_alive
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         """Resign if this node leads: finish a commit in progress, and leave an open round to the next leader."""
-        if not self._core.is_leading or not self._has_heirs:
+        if not self._core.is_leading or not self._has_other_voters:
             return
         log.info("stopping: transferring leadership")
-        self._conductor.resign()
+        self._dispatcher.resign()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RESIGN_WITHIN_S):
+            async with asyncio.timeout(RESIGN_TIMEOUT_S):
                 while self._core.is_leading:
-                    self._conductor.tick()
+                    self._dispatcher.tick()
                     await asyncio.sleep(TICK_S / 4)

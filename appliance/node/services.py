@@ -25,18 +25,18 @@ class Services:
     consensus: ConsensusEngine
     mesh: Mesh
     credentials: Credentials
-    signatures: ConsensusSigner
+    signer: ConsensusSigner
     verifier: StatementVerifier
     models: ModelStore
-    participant: Worker
-    participant_work: ParticipantJobs
-    aggregator: Worker
-    aggregator_work: AggregatorJobs
-    sums: SecAggJobs
-    locks: ShareStore
+    participant_thread: Worker
+    participant_jobs: ParticipantJobs
+    aggregator_thread: Worker
+    aggregator_jobs: AggregatorJobs
+    secagg_jobs: SecAggJobs
+    share_store: ShareStore
     evidence: EvidenceStore
     trainer: SiteTrainer
     random: RandomBytes
     clock: Clock
-    wall: WallClock
-    hours: TrainingHours
+    wall_clock: WallClock
+    training_hours: TrainingHours

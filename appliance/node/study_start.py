@@ -7,18 +7,18 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
-from appliance.common.study import FirstModel, Study, problem_of, problem_with_first
-from appliance.config.study_file import OTHER_STUDY, load_study, read_initial
+from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
 from appliance.node.services import Services
 from appliance.protocol.requests import StartStudy
-from appliance.protocol.versioning import fitted
+from appliance.protocol.versioning import downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work import WorkOrder
 
-OTHERS_AFTER_S = 10.0
+FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
 
 
@@ -30,56 +30,63 @@ class StudyStarter:
     """
 
     def __init__(
-        self, core: NodeCore, shells: Services, errands: Executor, conductor: Dispatcher, first: Path | None
+        self,
+        core: NodeCore,
+        services: Services,
+        executor: Executor,
+        dispatcher: Dispatcher,
+        first_study_file: Path | None,
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._errands = errands
-        self._conductor = conductor
-        self._first = first
-        self._retry = Backoff(first_s=5.0, most_s=60.0)
+        self._services = services
+        self._executor = executor
+        self._dispatcher = dispatcher
+        self._first_study_file = first_study_file
+        self._retry = Backoff(initial_s=5.0, max_s=60.0)
         self._is_starting = False
-        self._making: set[asyncio.Future[FirstModel]] = set()
+        self._pending_models: set[asyncio.Future[InitialModel]] = set()
 
     def close(self) -> None:
         """Fail all pending initial models, because the node is stopping or pausing for a full disk."""
-        for made in self._making:
-            _fail(made, OperatorError("this node stopped before it created the study's initial model; try again"))
+        for future in self._pending_models:
+            _set_exception(
+                future, OperatorError("this node stopped before it created the study's initial model; try again")
+            )
 
     @property
-    def is_beginning(self) -> bool:
+    def is_starting_first_study(self) -> bool:
         """Whether the cluster has never had a study, and this node is configured to start the first one."""
-        return self._first is not None and not self._core.studies.had_any
+        return self._first_study_file is not None and not self._core.studies.has_history
 
     def tick(self) -> None:
         """Start the first study if the cluster has never had one."""
-        core, now = self._core, self._shells.clock()
-        if self._first is None or core.studies.had_any:
-            self._errands.mended("study")
-            self._first = None
-        elif not self._is_starting and core.is_member and self._may_start(now) and self._retry.due(now):
-            self._retry.schedule(now)
+        core, now = self._core, self._services.clock()
+        if self._first_study_file is None or core.studies.has_history:
+            self._executor.clear_fault("study")
+            self._first_study_file = None
+        elif not self._is_starting and core.is_member and self._may_start(now) and self._retry.is_due(now):
+            self._retry.record_attempt(now)
             self._is_starting = True
-            self._errands.keep(self._start_first(self._first))
+            self._executor.spawn(self._start_first_study(self._first_study_file))
 
     def _may_start(self, now: Monotonic) -> bool:
         core = self._core
-        return core.is_leading or (core.leader is not None and now > core.leader_since + OTHERS_AFTER_S)
+        return core.is_leading or (core.leader is not None and now > core.leader_since + FOLLOWER_START_DELAY_S)
 
-    async def _start_first(self, file: Path) -> None:
+    async def _start_first_study(self, file: Path) -> None:
         try:
             study = await asyncio.to_thread(load_study, file)
-            content = await asyncio.to_thread(read_initial, study, file.parent)
-            await self.start(study, None if content is None else await self.keep(content))
+            content = await asyncio.to_thread(read_initial_model, study, file.parent)
+            await self.start(study, None if content is None else await self.store_initial_model(content))
         except OperatorError as error:
-            if not self._core.studies.had_any:
-                self._errands.failed("study", error)
+            if not self._core.studies.has_history:
+                self._executor.report_fault("study", error)
         finally:
             self._is_starting = False
 
-    async def keep(self, content: bytes) -> Digest:
+    async def store_initial_model(self, content: bytes) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
-        digest = await asyncio.to_thread(self._shells.models.put, content)
+        digest = await asyncio.to_thread(self._services.models.put, content)
         self._core.pinned[digest] += 1
         return digest
 
@@ -93,28 +100,30 @@ class StudyStarter:
         """
         pins = Counter[Digest]() if initial is None else Counter([initial])
         try:
-            problem = self._core.studies.refusal(study.name) or problem_of(study, len(self._shells.mesh.peers) + 1)
+            problem = self._core.studies.check_can_start(study.name) or find_study_error(
+                study, len(self._services.mesh.peers) + 1
+            )
             if problem:
                 raise OperatorError(problem)
-            self._conductor.protocols.check(study)
-            first = await self._make_first_model(study, initial or self._base(study))
-            if problem := problem_with_first(study, first):
+            self._dispatcher.peer_versions.check(study)
+            initial_model = await self._create_initial_model(study, initial or self._resolve_base_model(study))
+            if problem := find_initial_model_error(study, initial_model):
                 raise OperatorError(problem)
-            pins[first.digest] += 1
-            self._core.pinned[first.digest] += 1
-            self._conductor.model_stored(first.digest)
-            first = fitted(first, self._shells.mesh.level, "StartStudy.first")
-            await self._conductor.requests.ask(StartStudy(study, first))
+            pins[initial_model.digest] += 1
+            self._core.pinned[initial_model.digest] += 1
+            self._dispatcher.on_model_stored(initial_model.digest)
+            initial_model = downgrade_to(initial_model, self._services.mesh.protocol_version, "StartStudy.first")
+            await self._dispatcher.requests.submit(StartStudy(study, initial_model))
         finally:
             self._core.pinned -= pins
 
-    def _base(self, study: Study) -> Digest | None:
+    def _resolve_base_model(self, study: Study) -> Digest | None:
         """Return the model of another study that this one starts from; None for a newly initialized model."""
         if study.initial is None:
             return None
-        if not study.initial.startswith(OTHER_STUDY):
+        if not study.initial.startswith(STUDY_REF_PREFIX):
             raise OperatorError(f"initial: the file {study.initial} was not uploaded with the study")
-        name = study.initial.removeprefix(OTHER_STUDY)
+        name = study.initial.removeprefix(STUDY_REF_PREFIX)
         other = self._core.studies.by_name.get(name)
         if other is None or other.lineage.head is None:
             raise OperatorError(f"initial: there is no study {name} that has a model; see p2pfl-node study list")
@@ -125,28 +134,30 @@ class StudyStarter:
             )
         return best.digest
 
-    async def _make_first_model(self, study: Study, base: Digest | None) -> FirstModel:
-        made: asyncio.Future[FirstModel] = asyncio.get_running_loop().create_future()
-        work = self._shells.participant_work
-        work.pause()  # training in progress resumes afterwards
-        assignment = work.assign(WorkOrder("first", self._core.studies.next_round, base, study))
-        make = functools.partial(work.make_first_model, assignment)
-        self._shells.participant.submit(make, functools.partial(_finish, made), functools.partial(_fail, made))
-        self._making.add(made)
+    async def _create_initial_model(self, study: Study, base: Digest | None) -> InitialModel:
+        future: asyncio.Future[InitialModel] = asyncio.get_running_loop().create_future()
+        jobs = self._services.participant_jobs
+        jobs.pause()  # training in progress resumes afterwards
+        assignment = jobs.assign(WorkOrder("first", self._core.studies.next_round, base, study))
+        job = functools.partial(jobs.create_initial_model, assignment)
+        self._services.participant_thread.submit(
+            job, functools.partial(_set_result, future), functools.partial(_set_exception, future)
+        )
+        self._pending_models.add(future)
         try:
-            return await made
+            return await future
         finally:
-            self._making.discard(made)
+            self._pending_models.discard(future)
 
 
 # The future may be done already: its waiter was cancelled, or ``close`` failed it.
 
 
-def _finish(made: asyncio.Future[FirstModel], model: FirstModel) -> None:
-    if not made.done():
-        made.set_result(model)
+def _set_result(future: asyncio.Future[InitialModel], model: InitialModel) -> None:
+    if not future.done():
+        future.set_result(model)
 
 
-def _fail(made: asyncio.Future[FirstModel], error: Exception) -> None:
-    if not made.done():
-        made.set_exception(error)
+def _set_exception(future: asyncio.Future[InitialModel], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)

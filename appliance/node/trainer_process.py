@@ -10,22 +10,22 @@ from collections.abc import AsyncIterator, Sequence
 from appliance.common.clock import system_clock
 from appliance.rounds.timing import Backoff
 
-STABLE_S = 60.0
+BACKOFF_RESET_S = 60.0
 """A trainer that ran this long started successfully, so the restart backoff is reset."""
-ENDS_WITHIN_S = 15.0
+SHUTDOWN_TIMEOUT_S = 15.0
 
-_OF_SYSTEMD = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
+_SYSTEMD_VARIABLES = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
 
 log = logging.getLogger(__name__)
 
 
 @contextlib.asynccontextmanager
-async def kept_running(command: Sequence[str]) -> AsyncIterator[None]:
+async def supervise(command: Sequence[str]) -> AsyncIterator[None]:
     """Keep a command running for the duration of the context, restarting it with backoff. Ignore an empty command."""
     if not command:
         yield
         return
-    task = asyncio.get_running_loop().create_task(_run(command))
+    task = asyncio.get_running_loop().create_task(_restart_loop(command))
     try:
         yield
     finally:
@@ -33,24 +33,24 @@ async def kept_running(command: Sequence[str]) -> AsyncIterator[None]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _run(command: Sequence[str]) -> None:
-    retry = Backoff(first_s=1.0, most_s=60.0)
+async def _restart_loop(command: Sequence[str]) -> None:
+    backoff = Backoff(initial_s=1.0, max_s=60.0)
     while True:
-        began = system_clock()
-        why = await _live_once(command)
+        started_at = system_clock()
+        exit_reason = await _run_once(command)
         now = system_clock()
-        if now > began + STABLE_S:
-            retry.reset()
-        retry.schedule(now)
-        pause_s = retry.at - now
-        log.warning("the trainer exited (%s); restarting it in %g s; see its output above", why, pause_s)
-        await asyncio.sleep(pause_s)
+        if now > started_at + BACKOFF_RESET_S:
+            backoff.reset()
+        backoff.record_attempt(now)
+        delay_s = backoff.next_at - now
+        log.warning("the trainer exited (%s); restarting it in %g s; see its output above", exit_reason, delay_s)
+        await asyncio.sleep(delay_s)
 
 
-async def _live_once(command: Sequence[str]) -> str:
+async def _run_once(command: Sequence[str]) -> str:
     """Run the command and describe how it exited. On cancellation, terminate it and give it time to save its work."""
     # systemd watches only the node: a watchdog ping from the trainer must not count as one from the node.
-    environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
+    environment = {name: value for name, value in os.environ.items() if name not in _SYSTEMD_VARIABLES}
     try:
         # Use a separate session, so that Ctrl-C reaches only the node, which then stops the trainer.
         process = await asyncio.create_subprocess_exec(
@@ -64,7 +64,7 @@ async def _live_once(command: Sequence[str]) -> str:
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signal.SIGTERM)
         try:
-            async with asyncio.timeout(ENDS_WITHIN_S):
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
                 await process.wait()
         except TimeoutError:
             process.kill()

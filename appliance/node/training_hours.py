@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 
 from appliance.common.ids import Monotonic
-from appliance.common.training_hours import DAY, Hours, in_words
+from appliance.common.training_hours import MINUTES_PER_DAY, Hours, format_start_time
 from appliance.rounds.participant_state import OutsideTrainingHours
 
 LocalTime = Callable[[], datetime]
@@ -27,13 +27,15 @@ class TrainingHours:
         """Replace the training hours."""
         self._hours = Hours(hours)
 
-    def closed(self, now: Monotonic) -> OutsideTrainingHours | None:
+    def blocked_until(self, now: Monotonic) -> OutsideTrainingHours | None:
         """Return the end of the current no-training period; None if training is allowed now."""
         local = self._local_time()
-        minute = local.weekday() * DAY + local.hour * 60 + local.minute
+        minute = local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute
         if self._hours.is_open(minute):
             return None
-        wait = self._hours.opens_in(minute)
-        opens = local.replace(second=0, microsecond=0) + timedelta(minutes=wait)
+        wait_minutes = self._hours.opens_in(minute)
+        opens_at = local.replace(second=0, microsecond=0) + timedelta(minutes=wait_minutes)
         # timestamp() accounts for daylight saving time: the real wait may differ from the local difference by an hour.
-        return OutsideTrainingHours(in_words(minute, wait), Monotonic(now + opens.timestamp() - local.timestamp()))
+        return OutsideTrainingHours(
+            format_start_time(minute, wait_minutes), Monotonic(now + opens_at.timestamp() - local.timestamp())
+        )

@@ -21,8 +21,8 @@ from appliance.consensus.interfaces import Transport
 from appliance.consensus.raftos_engine import RaftosEngine
 from appliance.evidence.store import EvidenceStore
 from appliance.exchange.aggregator_jobs import AggregatorJobs
-from appliance.exchange.participant_jobs import ParticipantJobs, finished
-from appliance.exchange.sealed.blind_tokens import Wallet
+from appliance.exchange.participant_jobs import ParticipantJobs, summarize_update
+from appliance.exchange.sealed.blind_tokens import TokenClient
 from appliance.exchange.sealed.update_encoder import UpdateEncoder
 from appliance.exchange.secagg.jobs import SecAggJobs
 from appliance.exchange.secagg.share_store import ShareStore
@@ -30,16 +30,16 @@ from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.credentials import Credentials
 from appliance.node.dispatcher import Dispatcher
-from appliance.node.environment import Environment, MakeWorker
+from appliance.node.environment import Environment, WorkerFactory
 from appliance.node.executor import Executor
-from appliance.node.full_disk import run_while_space_lasts
+from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.handlers.sealed import EnvelopeSender
 from appliance.node.interfaces import ConsensusEngine, Worker
-from appliance.node.monitoring.history import Elections
+from appliance.node.monitoring.history import ElectionHistory
 from appliance.node.node import RunningNode
 from appliance.node.services import Services
 from appliance.node.study_start import StudyStarter
-from appliance.node.trainer_process import kept_running
+from appliance.node.trainer_process import supervise
 from appliance.node.training_hours import TrainingHours
 from appliance.operator.server import operator_api
 from appliance.pki.consensus_signer import ConsensusSigner
@@ -54,9 +54,9 @@ from appliance.raft.ready import CertifiedEntries, Role
 from appliance.rounds.exchange import FinishedUpdate
 from appliance.storage.checksummed import Absent
 from appliance.storage.evaluations import EvaluationStore
-from appliance.storage.files import lock_folder, open_folder
+from appliance.storage.files import lock_directory, prepare_directory
 from appliance.storage.models import ModelStore, ResidualStore, UpdateStore
-from appliance.storage.secret_files import seed
+from appliance.storage.secret_files import load_or_create_seed
 from appliance.storage.temp_files import SpoolFile
 from appliance.systemd.journal import JournalHandler
 from appliance.systemd.notify import Notifier
@@ -73,50 +73,50 @@ class DispatcherProxy:
         if self.target is not None:
             self.target.on_message(peer, message)
 
-    def wants(self, peer: NodeName, label: MessageHeaders) -> str | None:
+    def skip_reason(self, peer: NodeName, headers: MessageHeaders) -> str | None:
         """Forward the mesh's query on whether to receive an incoming message."""
-        return "this node is not ready" if self.target is None else self.target.wants(peer, label)
+        return "this node is not ready" if self.target is None else self.target.skip_reason(peer, headers)
 
     # Consensus makes no callbacks before its own task runs, and the dispatcher exists by then.
 
-    def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
-        self._conductor.on_role(role, term, leader)
+    def on_role_change(self, role: Role, term: Term, leader: NodeName | None) -> None:
+        self._dispatcher.on_role(role, term, leader)
 
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
-        self._conductor.on_committed(entries)
+        self._dispatcher.on_committed(entries)
 
-    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        self._conductor.on_shown(stretch, roll)
+    def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
+        self._dispatcher.on_certified(certified, voter_history)
 
-    def on_contradiction(self, found: Equivocation) -> None:
-        self._conductor.on_contradiction(found)
+    def on_equivocation(self, equivocation: Equivocation) -> None:
+        self._dispatcher.on_equivocation(equivocation)
 
-    def on_members(self, members: Mapping[NodeName, Member]) -> None:
-        self._conductor.on_members(members)
+    def on_members_change(self, members: Mapping[NodeName, Member]) -> None:
+        self._dispatcher.on_members(members)
 
-    def accepts(self, data: bytes) -> bool:
-        return self._conductor.signing.accepts(data)
+    def is_well_formed(self, data: bytes) -> bool:
+        return self._dispatcher.validation.accepts(data)
 
     def validate(self, proposal: Proposal) -> Objection | None:
-        return self._conductor.signing.validate(proposal)
+        return self._dispatcher.validation.validate(proposal)
 
     def snapshot(self) -> bytes:
-        return self._conductor.snapshot()
+        return self._dispatcher.snapshot()
 
     def restore(self, state: bytes) -> None:
-        self._conductor.restore(state)
+        self._dispatcher.restore(state)
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
-        self._conductor.fetch_snapshot(nodes)
+        self._dispatcher.fetch_snapshot(nodes)
 
     @property
-    def _conductor(self) -> Dispatcher:
+    def _dispatcher(self) -> Dispatcher:
         assert self.target is not None  # noqa: S101 - see above
         return self.target
 
 
-COMPLAINTS_EVERY_S = 60.0
-CLOSE_WITHIN_S = 2.0
+ERROR_LOG_INTERVAL_S = 60.0
+WORKER_CLOSE_TIMEOUT_S = 2.0
 
 log = logging.getLogger(__name__)
 
@@ -125,7 +125,7 @@ async def run(
     config: Config,
     stop: asyncio.Event,
     *,
-    reread: Callable[[], Config] | None = None,
+    load_config: Callable[[], Config] | None = None,
     journal: JournalHandler | None = None,
     trainer: Sequence[str] = (),
 ) -> None:
@@ -139,26 +139,28 @@ async def run(
     Raises:
         OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
-    outside, notifier = Environment(), Notifier()
+    environment, notifier = Environment(), Notifier()
     bugs: list[Exception] = []
-    stop_on_bugs(stop, bugs, outside.clock)
+    stop_on_bugs(stop, bugs, environment.clock)
 
     with contextlib.ExitStack() as stack:
-        stack.callback(os.close, lock_folder(config.state))
-        async with operator_api(config.operator, config.state) as api, kept_running(trainer):
+        stack.callback(os.close, lock_directory(config.state))
+        async with operator_api(config.operator, config.state) as api, supervise(trainer):
 
-            async def life() -> None:
-                async with running_node(config, outside, reread or (lambda: config)) as node:
+            async def run_once() -> None:
+                async with running_node(config, environment, load_config or (lambda: config)) as node:
                     if journal is not None:
                         journal.context = node.log_fields
-                    if reread is not None:
-                        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.hang_up)
+                    if load_config is not None:
+                        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.on_sighup)
                     notifier.ready()
                     log.info("%s %s is up, member of %s", config.node, __version__, config.cluster.name)
-                    with api.answered_by(node):
+                    with api.attach(node):
                         await node.serve(stop, notifier)
 
-            await run_while_space_lasts(life, state=config.state, tell=api.tell, stop=stop, notifier=notifier)
+            await run_with_full_disk_retry(
+                run_once, state=config.state, set_unavailable=api.set_unavailable_reason, stop=stop, notifier=notifier
+            )
     if bugs:
         raise bugs[0]
 
@@ -169,7 +171,7 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
     An OSError, such as running out of file descriptors, is not a bug and is only logged, once a minute. Otherwise an
     unauthenticated client could stop the node by opening many connections.
     """
-    complaints = Throttle(COMPLAINTS_EVERY_S)
+    throttle = Throttle(ERROR_LOG_INTERVAL_S)
 
     def handle(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error, message = context.get("exception"), context.get("message")
@@ -177,92 +179,100 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
             log.critical("stopping because of a bug: %s; report it with the lines below", message, exc_info=error)
             bugs.append(error)
             stop.set()
-        elif complaints.allows((message, str(error)), clock()):
-            todo = "if this persists, raise the node's memory and open file limits (MemoryMax, LimitNOFILE)"
-            log.warning("event loop: %s%s; %s", message, "" if error is None else f" ({error})", todo)
+        elif throttle.allows((message, str(error)), clock()):
+            remedy = "if this persists, raise the node's memory and open file limits (MemoryMax, LimitNOFILE)"
+            log.warning("event loop: %s%s; %s", message, "" if error is None else f" ({error})", remedy)
 
     asyncio.get_running_loop().set_exception_handler(handle)
 
 
 @contextlib.asynccontextmanager
 async def running_node(
-    config: Config, outside: Environment, reread: Callable[[], Config]
+    config: Config, environment: Environment, load_config: Callable[[], Config]
 ) -> AsyncIterator[RunningNode]:
     """Build a node: first the services, then the core, then the dispatcher."""
-    clock = outside.clock
+    clock = environment.clock
     identity = NodeIdentity.load(config.identity, config.node)
     async with contextlib.AsyncExitStack() as stack:
         models, updates = ModelStore(config.state / "models"), UpdateStore(config.state / "update")
-        judgements = EvaluationStore(config.state / "judgements")
-        folder, largest = config.state, config.max_message_bytes
+        evaluations = EvaluationStore(config.state / "judgements")
+        state_dir, max_bytes = config.state, config.max_message_bytes
         trainer = await stack.enter_async_context(
-            outside.trainer(models, updates, judgements, state=folder, most_bytes=largest, clock=clock)
+            environment.trainer(models, updates, evaluations, state=state_dir, max_bytes=max_bytes, clock=clock)
         )
         suite = config.envelopes.seal
-        pool = stack.enter_context(outside.keys(config.envelopes.pool, config.envelopes.rsa_bits, suite))
-        participant_work = ParticipantJobs(
+        key_pool = stack.enter_context(environment.keys(config.envelopes.pool, config.envelopes.rsa_bits, suite))
+        participant_jobs = ParticipantJobs(
             trainer,
             models,
             updates,
-            pool,
-            outside.random.randbytes,
-            judgements=judgements,
+            key_pool,
+            environment.random.randbytes,
+            evaluations=evaluations,
             encoder=UpdateEncoder(models, ResidualStore(config.state / "update")),
-            wallet=Wallet(seed(config.state / "tokens.seed")),
+            wallet=TokenClient(load_or_create_seed(config.state / "tokens.seed")),
             suite=suite,
         )
         callbacks = DispatcherProxy()
-        aggregator = _worker(stack, outside.worker, "aggregator")
-        errands = Executor(aggregator, clock)
+        aggregator = _start_worker(stack, environment.worker, "aggregator")
+        executor = Executor(aggregator, clock)
         credentials = Credentials(
-            config.identity, identity, config.state / "trust.pem", errands, changed=lambda: _trust(shells)
+            config.identity,
+            identity,
+            config.state / "trust.pem",
+            executor,
+            on_change=lambda: _apply_credentials(services),
         )
-        spool = _spool(config.state / "arriving")
-        mesh = outside.mesh(
+        spool = _spool_factory(config.state / "arriving")
+        mesh = environment.mesh(
             config.node,
             config.cluster.members,
             credentials.identity,
             max_message_bytes=config.max_message_bytes,
             on_message=callbacks.on_message,
-            wants=callbacks.wants,
+            wants=callbacks.skip_reason,
             spool=spool,
             cluster=config.cluster.name,
             clock=clock,
         )
-        signatures = ConsensusSigner(
+        signer = ConsensusSigner(
             lambda: credentials.identity,
             lambda: credentials.trust,
             config.cluster.name,
             config.state / "certificates.pem",
         )
-        consensus = _engine(config, outside, callbacks, mesh.lanes, signatures)
-        shells = Services(
+        consensus = _create_engine(config, environment, callbacks, mesh.streams, signer)
+        services = Services(
             consensus=consensus,
             mesh=mesh,
             credentials=credentials,
-            signatures=signatures,
-            verifier=StatementVerifier(credentials.trust, config.cluster.name, config.cluster.members, outside.wall),
+            signer=signer,
+            verifier=StatementVerifier(
+                credentials.trust, config.cluster.name, config.cluster.members, environment.wall
+            ),
             models=models,
-            participant=_worker(stack, outside.worker, "participant"),
-            participant_work=participant_work,
-            aggregator=aggregator,
-            aggregator_work=AggregatorJobs(
+            participant_thread=_start_worker(stack, environment.worker, "participant"),
+            participant_jobs=participant_jobs,
+            aggregator_thread=aggregator,
+            aggregator_jobs=AggregatorJobs(
                 models,
-                pool,
-                outside.random.randbytes,
-                folder=config.state / "collected",
+                key_pool,
+                environment.random.randbytes,
+                directory=config.state / "collected",
                 suite=suite,
             ),
-            sums=SecAggJobs(models, updates, spool, suite),
-            locks=ShareStore(config.state / "locks"),
+            secagg_jobs=SecAggJobs(models, updates, spool, suite),
+            share_store=ShareStore(config.state / "locks"),
             evidence=EvidenceStore(config.state / "evidence"),
             trainer=trainer,
-            random=outside.random.randbytes,
+            random=environment.random.randbytes,
             clock=clock,
-            wall=outside.wall,
-            hours=TrainingHours(config.trainer.hours, lambda: outside.wall().astimezone().replace(tzinfo=None)),
+            wall_clock=environment.wall,
+            training_hours=TrainingHours(
+                config.trainer.hours, lambda: environment.wall().astimezone().replace(tzinfo=None)
+            ),
         )
-        stack.callback(participant_work.give_up)
+        stack.callback(participant_jobs.pause_all)
         await stack.enter_async_context(mesh)
         await stack.enter_async_context(consensus)
         # Do not await until ``callbacks.target`` is set: consensus starts calling back as soon as the loop runs.
@@ -270,99 +280,99 @@ async def running_node(
             node=config.node,
             cluster=config.cluster.name,
             members=frozenset(config.cluster.members),
-            model_bytes=models.longest,
+            model_bytes=models.largest_size,
             models=config.models,
-            accepts_all=config.studies.accept == "all",
+            auto_approve=config.studies.accept == "all",
             consensus=config.consensus,
             key_rounds=config.envelopes.key_rounds,
             term=consensus.status().term,
-            kept=_finished_update(updates),
+            pending_update=_load_pending_update(updates),
             stored=models.digests(),
             now=clock(),
-            joins=config.cluster.join,
+            is_joining=config.cluster.join,
         )
-        elections = Elections(config.node)
-        stack.push_async_callback(errands.close)
-        outbound = EnvelopeSender(core, shells, errands, outside.random)
-        conductor = callbacks.target = Dispatcher(core, shells, errands, elections, outbound, cluster=config.cluster)
-        starting = StudyStarter(core, shells, errands, conductor, config.studies.first)
-        stack.callback(starting.close)
+        elections = ElectionHistory(config.node)
+        stack.push_async_callback(executor.close)
+        sender = EnvelopeSender(core, services, executor, environment.random)
+        dispatcher = callbacks.target = Dispatcher(core, services, executor, elections, sender, cluster=config.cluster)
+        study_starter = StudyStarter(core, services, executor, dispatcher, config.studies.first)
+        stack.callback(study_starter.close)
         yield RunningNode(
             config,
             core=core,
-            shells=shells,
-            conductor=conductor,
-            starting=starting,
-            faults=errands.faults,
+            services=services,
+            dispatcher=dispatcher,
+            study_starter=study_starter,
+            faults=executor.faults,
             elections=elections,
-            pool=pool,
-            reread=reread,
+            key_pool=key_pool,
+            load_config=load_config,
         )
 
 
-def _trust(shells: Services) -> None:
+def _apply_credentials(services: Services) -> None:
     """Apply a new identity or CRL to all services, and broadcast the CRLs to the peers."""
-    credentials, mesh = shells.credentials, shells.mesh
+    credentials, mesh = services.credentials, services.mesh
     mesh.set_identity(credentials.identity, credentials.trust.revoked)
-    shells.verifier.set_trust(credentials.trust)
-    shells.consensus.introduce()
+    services.verifier.set_trust(credentials.trust)
+    services.consensus.announce_certificate()
     for peer, serial in mesh.serials.items():
         if serial in credentials.trust.revoked:
-            todo = f"issue a new one, or remove the node: p2pfl-node member remove {peer}"
+            remedy = f"issue a new one, or remove the node: p2pfl-node member remove {peer}"
             log.warning(
-                "the certificate of %s is revoked, so all nodes reject it; %s", peer, todo, extra={"peer": peer}
+                "the certificate of %s is revoked, so all nodes reject it; %s", peer, remedy, extra={"peer": peer}
             )
-    for news in credentials.revocations():
-        mesh.broadcast(news)
+    for crl in credentials.revocations():
+        mesh.broadcast(crl)
 
 
-def _engine(
-    config: Config, outside: Environment, callbacks: DispatcherProxy, lanes: Transport, signatures: ConsensusSigner
+def _create_engine(
+    config: Config, environment: Environment, callbacks: DispatcherProxy, streams: Transport, signer: ConsensusSigner
 ) -> ConsensusEngine:
     if config.consensus.engine == "raftos":
         return RaftosEngine(
-            me=config.node,
+            node=config.node,
             cluster=config.cluster,
             settings=config.consensus,
-            folder=config.state / "raftos",
-            clock=outside.clock,
-            application=callbacks,
+            directory=config.state / "raftos",
+            clock=environment.clock,
+            state_machine=callbacks,
         )
     return ConsensusDriver(
-        me=config.node,
+        node=config.node,
         cluster=config.cluster,
         settings=config.consensus,
-        folder=config.state / "consensus",
-        random=outside.random,
-        clock=outside.clock,
-        application=callbacks,
-        lanes=lanes,
-        signatures=signatures,
+        directory=config.state / "consensus",
+        random=environment.random,
+        clock=environment.clock,
+        state_machine=callbacks,
+        transport=streams,
+        signer=signer,
         joins=config.cluster.join,
     )
 
 
-def _spool(folder: Path) -> Callable[[], SpoolFile]:
-    open_folder(folder)
-    return functools.partial(SpoolFile, folder)
+def _spool_factory(directory: Path) -> Callable[[], SpoolFile]:
+    prepare_directory(directory)
+    return functools.partial(SpoolFile, directory)
 
 
-def _worker(stack: contextlib.AsyncExitStack, make: MakeWorker, name: str) -> Worker:
-    worker = make(name)
+def _start_worker(stack: contextlib.AsyncExitStack, factory: WorkerFactory, name: str) -> Worker:
+    worker = factory(name)
 
     async def close() -> None:
-        if not await worker.close(CLOSE_WITHIN_S):
-            log.info("the %s thread did not stop within %g s", name, CLOSE_WITHIN_S)
+        if not await worker.close(WORKER_CLOSE_TIMEOUT_S):
+            log.info("the %s thread did not stop within %g s", name, WORKER_CLOSE_TIMEOUT_S)
 
     stack.push_async_callback(close)
     return worker
 
 
-def _finished_update(updates: UpdateStore) -> FinishedUpdate | None:
+def _load_pending_update(updates: UpdateStore) -> FinishedUpdate | None:
     """Load the pending update's metadata. A corrupt update is logged and ignored."""
     record = updates.get()
     if isinstance(record, Absent):
         if record.damaged:
             log.warning("%s", record.reason)
         return None
-    return finished(record)
+    return summarize_update(record)

@@ -12,9 +12,9 @@ from aiohttp import web
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.study import Study
-from appliance.operator.auth import caller
+from appliance.operator.auth import peer_user
 from appliance.operator.backend import BackendSlot
-from appliance.operator.read_routes import as_json
+from appliance.operator.read_routes import json_response
 from appliance.protocol.requests import (
     AddMember,
     EnableBft,
@@ -27,143 +27,143 @@ from appliance.protocol.requests import (
     StartStudy,
 )
 
-LONG = 128 * 1024
+MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a CRL or a study. Other requests, except model uploads, are small."""
-LARGEST_MODEL = 2**34
+MAX_MODEL_BYTES = 2**34
 
 log = logging.getLogger(__name__)
 
 
-def acting(subject: BackendSlot) -> list[web.RouteDef]:
+def admin_routes(backend: BackendSlot) -> list[web.RouteDef]:
     """Return the privileged routes."""
 
-    async def model(request: web.Request) -> web.Response:
+    async def get_latest_model(request: web.Request) -> web.Response:
         try:
-            found = await subject.node.model(request.query.get("study"))
+            latest = await backend.node.model(request.query.get("study"))
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
-        if found is None:
+        if latest is None:
             return web.Response(status=404, text="no global model is committed, or this node has not received it yet\n")
-        if request.headers.get("If-None-Match") == f'"{found[0]}"':
-            return web.Response(status=304, headers={"ETag": f'"{found[0]}"'})
-        return await _model(request, *found)
+        if request.headers.get("If-None-Match") == f'"{latest[0]}"':
+            return web.Response(status=304, headers={"ETag": f'"{latest[0]}"'})
+        return await _model_response(request, *latest)
 
-    async def model_of(request: web.Request) -> web.Response:
+    async def get_model(request: web.Request) -> web.Response:
         try:
-            return await _model(
-                request, *await subject.node.model_of(request.match_info["which"], request.query.get("study"))
+            return await _model_response(
+                request, *await backend.node.find_model(request.match_info["which"], request.query.get("study"))
             )
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
 
     async def evidence(request: web.Request) -> web.Response:
         study = request.query.get("study", "")
-        async with _logged(request, f"reads the evidence of the study {study[:100]}"):
-            return as_json(await subject.node.evidence(study))
+        async with _audited(request, f"reads the evidence of the study {study[:100]}"):
+            return json_response(await backend.node.evidence(study))
 
-    async def keep_model(request: web.Request) -> web.Response:
-        content = await request.clone(client_max_size=LARGEST_MODEL).read()
-        async with _logged(request, "uploads the initial model for a new study"):
-            return web.Response(text=await subject.node.keep_model(content))
+    async def upload_model(request: web.Request) -> web.Response:
+        content = await request.clone(client_max_size=MAX_MODEL_BYTES).read()
+        async with _audited(request, "uploads the initial model for a new study"):
+            return web.Response(text=await backend.node.store_initial_model(content))
 
     async def start_study(request: web.Request) -> web.Response:
-        study = _parsed(await request.clone(client_max_size=LONG).read(), Study, "a study")
-        initial = _converted(request.query.get("initial"), Digest | None)
-        async with _logged(request, f"starts the study {study.name} ({study.digest})"):
-            await subject.node.start_study(study, initial)
+        study = _parse_body(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), Study, "a study")
+        initial = _parse_query_value(request.query.get("initial"), Digest | None)
+        async with _audited(request, f"starts the study {study.name} ({study.digest})"):
+            await backend.node.start_study(study, initial)
         return web.Response(status=204)
 
-    async def ask(request: web.Request) -> web.Response:
-        asked: Request = _parsed(await request.read(), Request, "a request")
-        async with _logged(request, in_words(asked)):
-            await subject.node.ask(asked)
+    async def submit_request(request: web.Request) -> web.Response:
+        operator_request: Request = _parse_body(await request.read(), Request, "a request")
+        async with _audited(request, describe_request(operator_request)):
+            await backend.node.submit_request(operator_request)
         return web.Response(status=204)
 
     async def resign(request: web.Request) -> web.Response:
-        async with _logged(request, "asks the leader to resign"):
-            problem = subject.node.resign()
+        async with _audited(request, "asks the leader to resign"):
+            problem = backend.node.resign()
             if problem is not None:
                 raise OperatorError(problem)
         return web.Response(status=202)
 
     async def reload(request: web.Request) -> web.Response:
-        async with _logged(request, "reloads the configuration"):
-            return as_json(msgspec.json.encode(subject.node.reload()))
+        async with _audited(request, "reloads the configuration"):
+            return json_response(msgspec.json.encode(backend.node.reload()))
 
     async def revoke(request: web.Request) -> web.Response:
-        content = await request.clone(client_max_size=LONG).read()
-        async with _logged(request, "uploads a CRL"):
-            subject.node.revoke(content)
+        content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
+        async with _audited(request, "uploads a CRL"):
+            backend.node.revoke(content)
         return web.Response(status=202)
 
     return [
-        web.get("/v1/model", model),
-        web.get("/v1/models/{which}", model_of),
+        web.get("/v1/model", get_latest_model),
+        web.get("/v1/models/{which}", get_model),
         web.get("/v1/evidence", evidence),
-        web.post("/v1/models", keep_model),
+        web.post("/v1/models", upload_model),
         web.post("/v1/studies", start_study),
-        web.post("/v1/requests", ask),
+        web.post("/v1/requests", submit_request),
         web.post("/v1/resign", resign),
         web.post("/v1/reload", reload),
         web.post("/v1/revocations", revoke),
     ]
 
 
-async def _model(request: web.Request, digest: Digest, content: bytes) -> web.Response:
-    async with _logged(request, f"reads the model {digest}"):
+async def _model_response(request: web.Request, digest: Digest, content: bytes) -> web.Response:
+    async with _audited(request, f"reads the model {digest}"):
         return web.Response(body=content, content_type="application/octet-stream", headers={"ETag": f'"{digest}"'})
 
 
-def in_words(request: Request) -> str:
+def describe_request(request: Request) -> str:
     """Describe an operator request for the audit log."""
     match request:
         case StartStudy(study=study):
-            words = f"starts the study {study.name}"
+            description = f"starts the study {study.name}"
         case SetApproval(study=name, digest=digest, approves=approves):
-            words = f"{'approves' if approves else 'refuses'} the study {name} ({digest})"
+            description = f"{'approves' if approves else 'refuses'} the study {name} ({digest})"
         case SetStudyState(study=name, to=to):
-            words = f"asks to {to} the study {name}"
+            description = f"asks to {to} the study {name}"
         case RollBack(version):
-            words = f"rolls back to version {version}"
+            description = f"rolls back to version {version}"
         case AddMember(node, host):
-            words = f"adds {node} ({host})"
+            description = f"adds {node} ({host})"
         case RemoveMember(node, wanted):
-            words = f"removes {node}" if wanted else f"withdraws the request to remove {node}"
+            description = f"removes {node}" if wanted else f"withdraws the request to remove {node}"
         case EnableBft():
-            words = "enables Byzantine fault tolerance"
+            description = "enables Byzantine fault tolerance"
         case Finalize():
-            words = "finalizes the upgrade"
+            description = "finalizes the upgrade"
         case _:
             assert_never(request)
-    return words
+    return description
 
 
-def _converted(text: str | None, kind: Any) -> Any:
+def _parse_query_value(text: str | None, expected_type: Any) -> Any:
     try:
-        return msgspec.convert(text, kind)
+        return msgspec.convert(text, expected_type)
     except msgspec.ValidationError as error:
         raise web.HTTPBadRequest(text=f"{error}\n") from None
 
 
-def _parsed(content: bytes, kind: Any, what: str) -> Any:
+def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
     try:
-        return msgspec.json.decode(content, type=kind)
+        return msgspec.json.decode(content, type=expected_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise web.HTTPBadRequest(text=f"not {what}: {error}\n") from None
+        raise web.HTTPBadRequest(text=f"not {expected}: {error}\n") from None
 
 
 @contextlib.asynccontextmanager
-async def _logged(request: web.Request, deed: str) -> AsyncIterator[None]:
+async def _audited(request: web.Request, action: str) -> AsyncIterator[None]:
     """Log the caller and the action before it runs. If the node rejects it, log that too and respond with 409."""
     connection = request.get_extra_info("socket")
     try:
         # Run in a thread: the user name lookup can block if a directory service such as LDAP is down.
-        who = await asyncio.to_thread(caller, connection)
+        user = await asyncio.to_thread(peer_user, connection)
     except (AttributeError, OSError):
         raise web.HTTPBadRequest(text="the client has disconnected\n") from None
-    log.info("%s %s", who, deed, extra={"is_news": True})
+    log.info("%s %s", user, action, extra={"is_news": True})
     try:
         yield
     except OperatorError as error:
-        log.info("request by %s rejected: %s", who, error, extra={"is_news": True})
+        log.info("request by %s rejected: %s", user, error, extra={"is_news": True})
         raise web.HTTPConflict(text=f"{error}\n") from None

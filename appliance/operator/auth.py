@@ -11,19 +11,19 @@ import stat
 import struct
 from pathlib import Path
 
-NAME = "operator.sock"
+SOCKET_NAME = "operator.sock"
 
 
-def advice(folder: Path) -> str:
+def permission_hint(folder: Path) -> str:
     """Return advice for a user who lacks permission to access this directory."""
     with contextlib.suppress(OSError, KeyError):
-        found = folder.stat()
-        if found.st_gid != 0 and found.st_mode & stat.S_IXGRP:
-            return f"run it with sudo, or join the group {grp.getgrgid(found.st_gid).gr_name} and log in again"
+        info = folder.stat()
+        if info.st_gid != 0 and info.st_mode & stat.S_IXGRP:
+            return f"run it with sudo, or join the group {grp.getgrgid(info.st_gid).gr_name} and log in again"
     return "run it with sudo"
 
 
-def caller(connection: socket.socket) -> str:
+def peer_user(connection: socket.socket) -> str:
     """Identify the peer of a Unix socket by its kernel-verified credentials, e.g. "alice (uid 1001)"."""
     _, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
     try:

@@ -28,7 +28,7 @@ class NodeBackend(Protocol):
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
 
-    async def keep_model(self, content: bytes) -> Digest:
+    async def store_initial_model(self, content: bytes) -> Digest:
         """Durably store the initial model of a new study on this node."""
 
     async def start_study(self, study: Study, initial: Digest | None) -> None:
@@ -37,7 +37,7 @@ class NodeBackend(Protocol):
         Raises OperatorError.
         """
 
-    async def ask(self, request: Request) -> None:
+    async def submit_request(self, request: Request) -> None:
         """Send a request to the leader. Raises OperatorError."""
 
     def history(self) -> list[EventView]:
@@ -49,7 +49,7 @@ class NodeBackend(Protocol):
     async def model(self, study: StudyName | None = None) -> tuple[Digest, bytes] | None:
         """Return the latest committed model stored on this node, or None if there is none."""
 
-    async def model_of(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
         """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
 
     async def evidence(self, study: StudyName) -> bytes:
@@ -83,7 +83,7 @@ class BackendSlot:
         return self._node
 
     @contextlib.contextmanager
-    def answered_by(self, node: NodeBackend) -> Iterator[None]:
+    def attach(self, node: NodeBackend) -> Iterator[None]:
         """Route requests to this node for the duration of the context."""
         self._node = node
         try:
@@ -91,6 +91,6 @@ class BackendSlot:
         finally:
             self._node, self._reason = None, "the node is stopping"
 
-    def tell(self, reason: str) -> None:
+    def set_unavailable_reason(self, reason: str) -> None:
         """Set the error message that all requests receive while no node is running."""
         self._reason = reason

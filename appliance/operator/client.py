@@ -8,23 +8,23 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.ids import StudyName, Version, digest_of
+from appliance.common.ids import StudyName, Version, compute_digest
 from appliance.common.study import Study
 from appliance.http.unix import UnixConnection
-from appliance.operator.auth import NAME, advice
+from appliance.operator.auth import SOCKET_NAME, permission_hint
 from appliance.operator.views import LineageEntry, MembersView, ReloadedView, Status, StudyDetails
 from appliance.protocol.requests import Request
 
 TIMEOUT_S = 5.0
-LONG_S = 600.0
+LONG_TIMEOUT_S = 600.0
 """Timeout for requests that wait for the cluster or for this site's trainer."""
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
-_status = msgspec.json.Decoder(Status)
-_reloaded = msgspec.json.Decoder(ReloadedView)
-_members = msgspec.json.Decoder(MembersView)
-_lineage = msgspec.json.Decoder(list[LineageEntry])
-_studies = msgspec.json.Decoder(list[StudyDetails])
+_status_decoder = msgspec.json.Decoder(Status)
+_reloaded_decoder = msgspec.json.Decoder(ReloadedView)
+_members_decoder = msgspec.json.Decoder(MembersView)
+_lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
+_studies_decoder = msgspec.json.Decoder(list[StudyDetails])
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,100 +37,104 @@ class NodeApi:
         """Fetch and decode ``/v1/status``."""
         content = self.get("/v1/status")
         try:
-            return _status.decode(content)
+            return _status_decoder.decode(content)
         except msgspec.MsgspecError:
             raise OperatorError(
                 f"the node at {self.state} runs a different version than this command: restart the node"
             ) from None
 
-    def get(self, path: str, within_s: float = TIMEOUT_S) -> bytes:
+    def get(self, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
         """Send a GET request and return the response body."""
-        code, body = self._request("GET", path, within_s=within_s)
+        code, body = self._request("GET", path, timeout_s=timeout_s)
         if code == http.client.SERVICE_UNAVAILABLE:
-            raise NodeGoneError(_refusal(code, body))
+            raise NodeGoneError(_error_message(code, body))
         if code != http.client.OK:
-            raise OperatorError(_refusal(code, body))
+            raise OperatorError(_error_message(code, body))
         return body
 
     def resign(self) -> None:
         """Ask the leader to resign."""
-        self._ask("POST", "/v1/resign")
+        self._checked_request("POST", "/v1/resign")
 
     def reload(self) -> ReloadedView:
         """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
         code, body = self._request("POST", "/v1/reload")
         if code != http.client.OK:
-            raise OperatorError(_refusal(code, body))
-        return _reloaded.decode(body)
+            raise OperatorError(_error_message(code, body))
+        return _reloaded_decoder.decode(body)
 
     def members(self) -> MembersView:
         """Fetch and decode ``/v1/members``."""
-        return _members.decode(self.get("/v1/members"))
+        return _members_decoder.decode(self.get("/v1/members"))
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study."""
-        return _lineage.decode(self.get(f"/v1/lineage{_of(study)}"))
+        return _lineage_decoder.decode(self.get(f"/v1/lineage{_study_query(study)}"))
 
     def studies(self) -> list[StudyDetails]:
         """Fetch and decode ``/v1/studies``."""
-        return _studies.decode(self.get("/v1/studies"))
+        return _studies_decoder.decode(self.get("/v1/studies"))
 
     def study(self, name: StudyName) -> StudyDetails:
         """Return a study by name. Raises OperatorError if the node does not know it."""
-        for found in self.studies():
-            if found.study.name == name:
-                return found
+        for details in self.studies():
+            if details.study.name == name:
+                return details
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
 
-    def entry(self, version: Version, study: StudyName | None = None) -> LineageEntry:
+    def lineage_entry(self, version: Version, study: StudyName | None = None) -> LineageEntry:
         """Return a version's lineage entry. Raises OperatorError if the study has no such version."""
-        for found in self.lineage(study):
-            if found.version == version:
-                return found
+        for entry in self.lineage(study):
+            if entry.version == version:
+                return entry
         raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
 
     def model(self, entry: LineageEntry) -> bytes:
         """Return the safetensors bytes of a committed model. Raises OperatorError if they don't match its digest."""
-        content = self.get(f"/v1/models/{entry.version}{_of(entry.study)}", LONG_S)
-        if digest_of(content) != entry.digest:
+        content = self.get(f"/v1/models/{entry.version}{_study_query(entry.study)}", LONG_TIMEOUT_S)
+        if compute_digest(content) != entry.digest:
             raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
         return content
 
     def evidence(self, study: StudyName) -> bytes:
         """Return a study's audit evidence."""
-        return self.get(f"/v1/evidence{_of(study)}", LONG_S)
+        return self.get(f"/v1/evidence{_study_query(study)}", LONG_TIMEOUT_S)
 
     def start_study(self, study: Study, initial: bytes | None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
         query = ""
         if initial is not None:
-            query = f"?initial={self._ask('POST', '/v1/models', initial, LONG_S).decode()}"
-        self._ask("POST", f"/v1/studies{query}", msgspec.json.encode(study), LONG_S)
+            query = f"?initial={self._checked_request('POST', '/v1/models', initial, LONG_TIMEOUT_S).decode()}"
+        self._checked_request("POST", f"/v1/studies{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
 
-    def ask(self, request: Request) -> None:
+    def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
-        self._ask("POST", "/v1/requests", msgspec.json.encode(request), LONG_S)
+        self._checked_request("POST", "/v1/requests", msgspec.json.encode(request), LONG_TIMEOUT_S)
 
     def revoke(self, content: bytes) -> None:
         """Upload a CRL to the node."""
-        self._ask("POST", "/v1/revocations", content)
+        self._checked_request("POST", "/v1/revocations", content)
 
-    def _ask(self, method: str, path: str, content: bytes | None = None, within_s: float = TIMEOUT_S) -> bytes:
-        code, body = self._request(method, path, content, within_s)
+    def _checked_request(
+        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
+    ) -> bytes:
+        code, body = self._request(method, path, content, timeout_s)
         if code >= http.client.BAD_REQUEST:
-            raise OperatorError(_refusal(code, body))
+            raise OperatorError(_error_message(code, body))
         return body
 
     def _request(
-        self, method: str, path: str, content: bytes | None = None, within_s: float = TIMEOUT_S
+        self, method: str, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S
     ) -> tuple[int, bytes]:
-        connection = UnixConnection(self.state / NAME, within_s)
+        connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
         try:
             connection.request(method, path, content)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
         except PermissionError:
-            raise OperatorError(f"permission denied for the node at {self.state}: {advice(self.state)}") from None
+            raise OperatorError(
+                f"permission denied for the node at {self.state}: {permission_hint(self.state)}"
+            ) from None
         except (OSError, http.client.HTTPException) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise NodeGoneError(
@@ -140,9 +144,9 @@ class NodeApi:
             connection.close()
 
 
-def _of(study: StudyName | None) -> str:
+def _study_query(study: StudyName | None) -> str:
     return "" if study is None else f"?study={urllib.parse.quote(study, safe='')}"
 
 
-def _refusal(code: int, body: bytes) -> str:
+def _error_message(code: int, body: bytes) -> str:
     return body.decode(errors="replace").strip() or f"the node responded with status {code}"

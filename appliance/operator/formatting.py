@@ -2,27 +2,33 @@
 
 from collections.abc import Iterator
 
-from appliance.common.absence import REASONS, REFUSED, any_of, listed, still_training
-from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, by_chance
+from appliance.common.absence import (
+    ABSENCE_TEXTS,
+    STUDY_REFUSED_TEXT,
+    format_any_of,
+    format_names,
+    format_training_progress,
+)
+from appliance.common.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Gain, MetricName, Metrics
 from appliance.operator.views import ProblemView, QualityView, Status, StudyView
 
-SECONDS_A_DAY, SECONDS_AN_HOUR, SECONDS_A_MINUTE = 86_400, 3600, 60
+SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration, e.g. "40 s", "12 min", "3 h 20 min" or "12 days"."""
-    whole = round(seconds)
-    if whole < 2 * SECONDS_A_MINUTE:
-        return f"{whole} s"
-    if whole < 2 * SECONDS_AN_HOUR:
-        return f"{whole // SECONDS_A_MINUTE} min"
-    if whole >= 2 * SECONDS_A_DAY:
-        return f"{whole // SECONDS_A_DAY} days"
-    return f"{whole // SECONDS_AN_HOUR} h {whole % SECONDS_AN_HOUR // SECONDS_A_MINUTE} min"
+    total_s = round(seconds)
+    if total_s < 2 * SECONDS_PER_MINUTE:
+        return f"{total_s} s"
+    if total_s < 2 * SECONDS_PER_HOUR:
+        return f"{total_s // SECONDS_PER_MINUTE} min"
+    if total_s >= 2 * SECONDS_PER_DAY:
+        return f"{total_s // SECONDS_PER_DAY} days"
+    return f"{total_s // SECONDS_PER_HOUR} h {total_s % SECONDS_PER_HOUR // SECONDS_PER_MINUTE} min"
 
 
-def ends(days: float) -> str:
+def format_expiry(days: float) -> str:
     """Format the time until expiry, e.g. "has expired", "expires in 5 hours" or "expires in 12 days"."""
     if days <= 0:
         return "has expired"
@@ -31,11 +37,11 @@ def ends(days: float) -> str:
     return f"expires in {days:.0f} days"
 
 
-APPROVED_WITHIN_S = 10.0
+APPROVAL_GRACE_S = 10.0
 """Time allowed for automatic approvals to arrive before missing approvals are reported as a problem."""
-_START = "p2pfl-node study start FILE"
+_START_COMMAND = "p2pfl-node study start FILE"
 
-_NAMES: dict[MetricName, str] = {
+_METRIC_NAMES: dict[MetricName, str] = {
     "accuracy": "Accuracy",
     "f1": "F1",
     "auroc": "AUROC",
@@ -44,71 +50,76 @@ _NAMES: dict[MetricName, str] = {
 }
 
 
-def _queue(status: Status) -> list[StudyView]:
+def _queued_studies(status: Status) -> list[StudyView]:
     return [study for study in status.studies if study.state in ("training", "waiting")]
 
 
-def idle(status: Status) -> tuple[str, str] | None:
+def explain_idle(status: Status) -> tuple[str, str] | None:
     """Return why the cluster is idle, as a headline and a longer explanation, or None if a study is training.
 
     Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
     """
-    queue = _queue(status)
+    queue = _queued_studies(status)
     paused = [study.name for study in status.studies if study.state == "paused"]
     if queue and all(study.lacks for study in queue):
-        waits = f"{listed([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
-        is_small = all(study.needs > len(status.voters) for study in queue)
-        return "Not training yet.", f"{waits} for {'more sites' if is_small else 'approvals'}."
+        waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
+        too_few_sites = all(study.needs > len(status.voters) for study in queue)
+        return "Not training yet.", f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
     if queue or (not status.studies and status.is_beginning):
         return None
     if paused:
-        rest = f"{listed(paused)} {'is' if len(paused) == 1 else 'are'} paused"
-        return "Training is paused.", f"{rest}. Run p2pfl-node study resume {paused[0]} to continue."
+        paused_text = f"{format_names(paused)} {'is' if len(paused) == 1 else 'are'} paused"
+        return "Training is paused.", f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
     if status.studies:
-        return "All studies are finished.", f"No study is left to train. Run {_START} to start another."
-    return "No studies yet.", f"There is nothing to train. Run {_START} to start a study."
+        return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
+    return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
 
 
-def waits_for_approval(status: Status) -> Iterator[ProblemView]:
+def approval_problems(status: Status) -> Iterator[ProblemView]:
     """Yield a problem for each study with too few approvals, naming the sites that have not decided."""
-    for study in _queue(status):
-        if not study.lacks or study.age_s < APPROVED_WITHIN_S:
+    for study in _queued_studies(status):
+        if not study.lacks or study.age_s < APPROVAL_GRACE_S:
             continue
-        undecided = [node for node, site in study.sites.items() if site.reason == REASONS["approval"]]
+        undecided = [node for node, site in study.sites.items() if site.reason == ABSENCE_TEXTS["approval"]]
         if study.needs > len(status.voters):  # members have been removed
-            todo, command = "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.", "stop"
+            advice, command = (
+                "Add nodes to the cluster, or stop the study, and start one that needs fewer sites.",
+                "stop",
+            )
         elif len(undecided) < study.lacks:
-            todo, command = "Too many sites have refused it. Stop it, and start one that they approve.", "stop"
+            advice, command = "Too many sites have refused it. Stop it, and start one that they approve.", "stop"
         else:
-            todo = f"Review it at each site (p2pfl-node study show {study.name}), then approve or refuse it."
+            advice = f"Review it at each site (p2pfl-node study show {study.name}), then approve or refuse it."
             command = "approve"
-        what = f"The study {study.name} {study.text}."
-        on = "any node" if command == "stop" else any_of(undecided, study.lacks)
+        description = f"The study {study.name} {study.text}."
+        run_on = "any node" if command == "stop" else format_any_of(undecided, study.lacks)
         command = f"p2pfl-node study {command} {study.name}"
-        yield ProblemView("approvals", what, todo, command, study=study.name, since_s=study.age_s, on=on)
+        yield ProblemView("approvals", description, advice, command, study=study.name, since_s=study.age_s, on=run_on)
 
 
-def underway(status: Status) -> str:
+def describe_activity(status: Status) -> str:
     """Describe the current activity, e.g. "Round 42: all 5 sites are training."."""
-    if nothing := idle(status):
-        return nothing[1]
+    if idle_texts := explain_idle(status):
+        return idle_texts[1]
     if status.leader is None:
         return f"Round {status.round} is waiting for a leader."
-    able = [study for study in _queue(status) if not study.lacks]
-    present = next((study for study in able if study.state == "training"), able[0] if able else None)
-    if present is None or present.model is None:
-        of = f" of {present.name}" if present and len(status.studies) > 1 else ""
-        return f"The initial model{of} is being prepared."
-    return f"{present.name} is next." if present.state == "waiting" else _round(status, present)
+    approved = [study for study in _queued_studies(status) if not study.lacks]
+    current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
+    if current is None or current.model is None:
+        study_suffix = f" of {current.name}" if current and len(status.studies) > 1 else ""
+        return f"The initial model{study_suffix} is being prepared."
+    return f"{current.name} is next." if current.state == "waiting" else _describe_round(status, current)
 
 
-def _round(status: Status, study: StudyView) -> str:
+def _describe_round(status: Status, study: StudyView) -> str:
     training = [node for node, site in status.sites.items() if site.state == "training"]
     if study.only_judges:
         # An evaluation-only round also waits for missing sites.
-        waits = [node for node, site in study.sites.items() if site.state != "finished" and site.reason != REFUSED]
-        asked = sum(site.reason != REFUSED for site in study.sites.values())
-        return f"Round {status.round}: {still_training(asked, waits, 'judge')}."
+        pending = [
+            node for node, site in study.sites.items() if site.state != "finished" and site.reason != STUDY_REFUSED_TEXT
+        ]
+        expected_sites = sum(site.reason != STUDY_REFUSED_TEXT for site in study.sites.values())
+        return f"Round {status.round}: {format_training_progress(expected_sites, pending, 'judge')}."
     expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
     if not expected:
         return f"Round {status.round} is next."
@@ -116,112 +127,117 @@ def _round(status: Status, study: StudyView) -> str:
         return f"Round {status.round}: the sites are evaluating the final model."
     if len(training) == expected > 1:
         return f"Round {status.round}: all {expected} sites are training."
-    return f"Round {status.round}: {still_training(expected, training)}."
+    return f"Round {status.round}: {format_training_progress(expected, training)}."
 
 
-def trend(status: Status) -> str:
+def describe_trend(status: Status) -> str:
     """Describe whether the model is improving."""
     if any(study.name == status.study and study.only_judges for study in status.studies):
         return "Evaluation only: this study does not train."
-    return _progress(status)
+    return _compare_with_best(status)
 
 
-def _progress(status: Status) -> str:
-    model, judged, best = status.model, status.judged, status.best
+def _compare_with_best(status: Status) -> str:
+    model, evaluated, best = status.model, status.judged, status.best
     if model is not None and model.rolled_back_to is not None:
-        return f"Rolled back to version {model.rolled_back_to}: {sentence(model.because)}"
+        return f"Rolled back to version {model.rolled_back_to}: {as_sentence(model.because)}"
     # Version 1 may be untrained too, if it is the result of the statistics round.
-    if judged is None or (best is None and judged.version <= 1):
+    if evaluated is None or (best is None and evaluated.version <= 1):
         return "No trained model has been evaluated yet."
-    if best is None or best.version == judged.version:
-        return f"Version {judged.version} is the best so far."
-    measure = MetricSpec(status.watch, status.better)
-    was, present = measure.value_of(best.metrics), measure.value_of(judged.metrics)
-    if was is None or present is None:
+    if best is None or best.version == evaluated.version:
+        return f"Version {evaluated.version} is the best so far."
+    metric = MetricSpec(status.watch, status.better)
+    best_value, latest_value = metric.get_value(best.metrics), metric.get_value(evaluated.metrics)
+    if best_value is None or latest_value is None:
         return f"Version {best.version} is the best so far."
-    noise = 2**0.5 * by_chance(was, best.metrics.samples) if measure.is_share else 0.0
-    if measure.gain(was, present) <= noise:
-        return f"Version {judged.version} is on par with the best, version {best.version}."
-    name = f"{named(measure.name)} " if measure.name != "accuracy" else ""
-    return f"Version {best.version} was better: {name}{said(measure, was)}{'' if name else ' accuracy'}."
+    sampling_error = 2**0.5 * margin_of_error(best_value, best.metrics.samples) if metric.is_proportion else 0.0
+    if metric.improvement(best_value, latest_value) <= sampling_error:
+        return f"Version {evaluated.version} is on par with the best, version {best.version}."
+    name = f"{metric_display_name(metric.name)} " if metric.name != "accuracy" else ""
+    return f"Version {best.version} was better: {name}{format_metric_value(metric, best_value)}{'' if name else ' accuracy'}."
 
 
-def quality(status: Status) -> QualityView | None:
+def build_quality_view(status: Status) -> QualityView | None:
     """Summarize the watched metric, along with F1: a model that misses a rare class can still have high accuracy."""
     if status.judged is None:
         return None
     metrics = status.judged.metrics
-    measure = judged_by(metrics, MetricSpec(status.watch, status.better))
-    also = "" if metrics.f1 is None or measure.name == "f1" else f"F1 {percent(metrics.f1)}; "
-    if measure.name == "loss" and metrics.usual is not None:
-        also += f"accuracy {percent(metrics.accuracy)} (majority baseline {percent(metrics.usual)}); "
-    if measure == LOSS:  # the loss alone is hard to interpret
-        also += "".join(f"{name} {value:.4g}; " for name, value in metrics.own.items())
+    metric = select_metric(metrics, MetricSpec(status.watch, status.better))
+    extra = "" if metrics.f1 is None or metric.name == "f1" else f"F1 {format_percent(metrics.f1)}; "
+    if metric.name == "loss" and metrics.usual is not None:
+        extra += f"accuracy {format_percent(metrics.accuracy)} (majority baseline {format_percent(metrics.usual)}); "
+    if metric == LOSS:  # the loss alone is hard to interpret
+        extra += "".join(f"{name} {value:.4g}; " for name, value in metrics.own.items())
     has_budget = any(study.name == status.study and study.epsilon is not None for study in status.studies)
-    noise = ", with DP noise" if has_budget else ""
-    detail = f"{also}version {status.judged.version}, on {metrics.samples:,} samples from all sites{noise}"
-    return QualityView(named(measure.name), _figure(measure, metrics), detail, _here(status, noise))
+    noise_note = ", with DP noise" if has_budget else ""
+    detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} samples from all sites{noise_note}"
+    return QualityView(
+        metric_display_name(metric.name),
+        _format_metric(metric, metrics),
+        detail,
+        _describe_local_quality(status, noise_note),
+    )
 
 
-def _here(status: Status, noise: str) -> str:
+def _describe_local_quality(status: Status, noise_note: str) -> str:
     if status.here is None or status.judged is None:
         return ""
     watched, metrics = MetricSpec(status.watch, status.better), status.here.metrics
-    measure = judged_by(metrics, watched)  # some metrics are undefined at a site that lacks a class
-    of = "" if measure == judged_by(status.judged.metrics, watched) else f"{named(measure.name)}: "
+    metric = select_metric(metrics, watched)  # some metrics are undefined at a site that lacks a class
+    prefix = "" if metric == select_metric(status.judged.metrics, watched) else f"{metric_display_name(metric.name)}: "
     version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
-    here = f"{of}{_figure(measure, metrics)} on this site's {metrics.samples:,} samples{version}"
+    text = f"{prefix}{_format_metric(metric, metrics)} on this site's {metrics.samples:,} samples{version}"
     # The comparison with the local model is computed without DP noise.
-    return here + (noise if status.here.gain is None else _gain(status.here.gain, measure))
+    return text + (noise_note if status.here.gain is None else _describe_gain(status.here.gain, metric))
 
 
-def _gain(gain: Gain, measure: MetricSpec) -> str:
+def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
     """Describe whether this site benefits from federation, if its validation set is large enough to tell."""
     if gain.why:
         return f"; no local model: {gain.why}"
-    of_both = [("local only", gain.alone), ("personalized", gain.own)]
-    figures = ", ".join(f"{name} {_figure(measure, metrics)}" for name, metrics in of_both if metrics is not None)
-    worth = {None: "too few samples to compare", True: "federation helps", False: "local-only training is better"}
-    return f"; {figures}: {worth[gain.pays]}"
+    variants = [("local only", gain.alone), ("personalized", gain.own)]
+    scores = ", ".join(f"{name} {_format_metric(metric, metrics)}" for name, metrics in variants if metrics is not None)
+    conclusions = {None: "too few samples to compare", True: "federation helps", False: "local-only training is better"}
+    return f"; {scores}: {conclusions[gain.is_beneficial]}"
 
 
-def judged_by(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
+def select_metric(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
     """Return the watched metric if ``metrics`` includes it, otherwise accuracy, otherwise loss."""
-    if watched.value_of(metrics) is not None:
+    if watched.get_value(metrics) is not None:
         return watched
     return ACCURACY if metrics.has_accuracy else LOSS
 
 
-def named(metric: MetricName) -> str:
+def metric_display_name(metric: MetricName) -> str:
     """Return a metric's display name."""
-    return _NAMES.get(metric, metric)
+    return _METRIC_NAMES.get(metric, metric)
 
 
-def said(measure: MetricSpec, value: float) -> str:
+def format_metric_value(metric: MetricSpec, value: float) -> str:
     """Format a metric value, e.g. "95.9 %" for a ratio or "0.3104" for a loss."""
-    if measure.is_share:
-        return percent(value)
+    if metric.is_proportion:
+        return format_percent(value)
     return f"{value:,.0f}" if 1000 <= abs(value) < 1e15 else f"{value:.4g}"
 
 
-def in_short(study: StudyView) -> str:
+def format_study_metric(study: StudyView) -> str:
     """Format the watched metric of a study's latest evaluated model, e.g. "AUROC: 95.9 %"; "" if there is none."""
     if study.metrics is None:
         return ""
-    measure = judged_by(study.metrics, MetricSpec(study.watch, study.better))
-    return f"{named(measure.name)}: {_figure(measure, study.metrics)}"
+    metric = select_metric(study.metrics, MetricSpec(study.watch, study.better))
+    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.metrics)}"
 
 
-def _figure(measure: MetricSpec, metrics: Metrics) -> str:
-    value = measure.value_of(metrics)
-    return "" if value is None else said(measure, value)
+def _format_metric(metric: MetricSpec, metrics: Metrics) -> str:
+    value = metric.get_value(metrics)
+    return "" if value is None else format_metric_value(metric, value)
 
 
-def percent(share: float) -> str:
+def format_percent(ratio: float) -> str:
     """Format a ratio as a percentage, e.g. "95.9 %"."""
-    return f"{100 * share:.1f} %"
+    return f"{100 * ratio:.1f} %"
 
 
-def sentence(text: str) -> str:
+def as_sentence(text: str) -> str:
     """Append a full stop unless the text already ends with ".", "!" or "?"."""
     return text if text.endswith((".", "!", "?")) else f"{text}."

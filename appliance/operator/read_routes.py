@@ -8,33 +8,33 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from appliance.common.errors import OperatorError
 from appliance.operator.backend import BackendSlot
-from appliance.operator.console import console
-from appliance.operator.metrics import exposition
+from appliance.operator.console import console_routes
+from appliance.operator.metrics import render_metrics
 
 
-def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
+def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the read-only routes."""
 
     async def status(_: web.Request) -> web.Response:
-        return as_json(msgspec.json.encode(subject.node.status()))
+        return json_response(msgspec.json.encode(backend.node.status()))
 
     async def lineage(request: web.Request) -> web.Response:
         try:
-            return as_json(msgspec.json.encode(subject.node.lineage(study=request.query.get("study"))))
+            return json_response(msgspec.json.encode(backend.node.lineage(study=request.query.get("study"))))
         except OperatorError as error:
             return web.Response(status=404, text=f"{error}\n")
 
     async def studies(_: web.Request) -> web.Response:
-        return as_json(msgspec.json.encode(subject.node.studies()))
+        return json_response(msgspec.json.encode(backend.node.studies()))
 
     async def history(_: web.Request) -> web.Response:
-        return as_json(msgspec.json.encode(subject.node.history()))
+        return json_response(msgspec.json.encode(backend.node.history()))
 
     async def elections(_: web.Request) -> web.Response:
-        return as_json(subject.node.elections())
+        return json_response(backend.node.elections())
 
     async def members(_: web.Request) -> web.Response:
-        return as_json(msgspec.json.encode(subject.node.members()))
+        return json_response(msgspec.json.encode(backend.node.members()))
 
     return [
         web.get("/v1/status", status),
@@ -43,24 +43,24 @@ def reading(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),
-        *console(subject),
-        *monitoring(subject, state),
+        *console_routes(backend),
+        *monitoring_routes(backend, state),
     ]
 
 
-def monitoring(subject: BackendSlot, state: Path) -> list[web.RouteDef]:
+def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the health check and metrics routes."""
 
     async def healthz(_: web.Request) -> web.Response:
-        state = subject.node.status()
+        state = backend.node.status()
         return web.Response(status=200 if state.ready else 503, text=state.summary + "\n")
 
     async def metrics(_: web.Request) -> web.Response:
-        return web.Response(body=exposition(subject.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        return web.Response(body=render_metrics(backend.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     return [web.get("/healthz", healthz), web.get("/metrics", metrics)]
 
 
-def as_json(body: bytes) -> web.Response:
+def json_response(body: bytes) -> web.Response:
     """Return a response for an already encoded JSON body."""
     return web.Response(body=body, content_type="application/json")

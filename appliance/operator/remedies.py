@@ -20,45 +20,51 @@ class Remedy(NamedTuple):
         service_command: the command to run instead if the node is an installed service.
     """
 
-    todo: str
+    advice: str
     command: str = ""
-    of_service: str = ""
+    service_command: str = ""
 
 
-START = "systemctl start p2pfl-node"
-STATUS = "p2pfl-node status"
-CHECK = "p2pfl-node check"
-FREE = "df -h /var/lib/p2pfl-node"
-READ_LOG = "journalctl -u p2pfl-node -p warning"
-READ_TRAINER = "journalctl -u p2pfl-trainer"
+START_COMMAND = "systemctl start p2pfl-node"
+STATUS_COMMAND = "p2pfl-node status"
+CHECK_COMMAND = "p2pfl-node check"
+DISK_FREE_COMMAND = "df -h /var/lib/p2pfl-node"
+NODE_LOG_COMMAND = "journalctl -u p2pfl-node -p warning"
+TRAINER_LOG_COMMAND = "journalctl -u p2pfl-trainer"
 
-ABSENCES: dict[Absence, Remedy] = {
-    "down": Remedy("Start {node}. If it is running, its status shows the peers it cannot reach.", "", START),
-    "stopped": Remedy("Restart {node} when it is ready to participate.", "", START),
-    "unreachable": Remedy("Check for a firewall, a wrong address or clock skew, starting on {node}.", CHECK),
-    "disk": Remedy("Free up disk space on {node}. It resumes automatically.", "df -h", FREE),
-    "storage": Remedy("Check {node} for disk errors, and check the owner of its state directory.", CHECK),
+ABSENCE_REMEDIES: dict[Absence, Remedy] = {
+    "down": Remedy("Start {node}. If it is running, its status shows the peers it cannot reach.", "", START_COMMAND),
+    "stopped": Remedy("Restart {node} when it is ready to participate.", "", START_COMMAND),
+    "unreachable": Remedy("Check for a firewall, a wrong address or clock skew, starting on {node}.", CHECK_COMMAND),
+    "disk": Remedy("Free up disk space on {node}. It resumes automatically.", "df -h", DISK_FREE_COMMAND),
+    "storage": Remedy("Check {node} for disk errors, and check the owner of its state directory.", CHECK_COMMAND),
     "trainer": Remedy(
         "Start the trainer on {node}. Its log shows why it exited.",
         "p2pfl-node trainer",
         "systemctl restart p2pfl-trainer",
     ),
-    "task": Remedy("The error is only shown on {node}, because it may contain private data.", STATUS, READ_TRAINER),
+    "task": Remedy(
+        "The error is only shown on {node}, because it may contain private data.", STATUS_COMMAND, TRAINER_LOG_COMMAND
+    ),
     "approval": Remedy("Review the study on {node}, and approve or refuse it there.", "p2pfl-node study show {study}"),
     "privacy": Remedy("Training continues without {node}. Its operator can raise data.NAME.epsilon in node.toml."),
-    "late": Remedy("Find out why {node} is slow, or increase rounds.deadline_s in the next study.", STATUS),
+    "late": Remedy("Find out why {node} is slow, or increase rounds.deadline_s in the next study.", STATUS_COMMAND),
 }
 """The remedy for each unplanned absence reason."""
-UNKNOWN = Remedy("The cause is unknown to this node. Check the status of {node}.", STATUS)
+UNKNOWN_ABSENCE_REMEDY = Remedy("The cause is unknown to this node. Check the status of {node}.", STATUS_COMMAND)
 
-FAULTS = {
-    "training": Remedy("See the trainer's log for the full error. {node} retries automatically.", "", READ_TRAINER),
-    "checkpoint": Remedy(
-        "Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.", "df -h", FREE
+FAULT_REMEDIES = {
+    "training": Remedy(
+        "See the trainer's log for the full error. {node} retries automatically.", "", TRAINER_LOG_COMMAND
     ),
-    "task": Remedy("Fix the task or its data. The trainer on {node} retries automatically.", "", READ_TRAINER),
-    "state": Remedy("Check the disk of {node} and the owner of its state directory.", CHECK),
-    "trainer": ABSENCES["trainer"],
+    "checkpoint": Remedy(
+        "Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.",
+        "df -h",
+        DISK_FREE_COMMAND,
+    ),
+    "task": Remedy("Fix the task or its data. The trainer on {node} retries automatically.", "", TRAINER_LOG_COMMAND),
+    "state": Remedy("Check the disk of {node} and the owner of its state directory.", CHECK_COMMAND),
+    "trainer": ABSENCE_REMEDIES["trainer"],
     "copy": Remedy(""),
     "members": Remedy(
         "Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
@@ -68,16 +74,16 @@ FAULTS = {
         "Meanwhile one failure fewer is tolerated. If it persists, force an election.", "p2pfl-node resign"
     ),
     "validation": Remedy("If too few members sign, they elect a new leader. If this recurs, check the leader's log."),
-    "study": Remedy("Fix the file named by studies.first. {node} retries automatically.", CHECK),
+    "study": Remedy("Fix the file named by studies.first. {node} retries automatically.", CHECK_COMMAND),
 }
 """The remedy for each fault area. The advice is empty if the fault message already includes a remedy."""
-LOG = Remedy("See the log of {node} for details.", "", READ_LOG)
+DEFAULT_FAULT_REMEDY = Remedy("See the log of {node} for details.", "", NODE_LOG_COMMAND)
 
 
-def of_machine(status: Status, node: NodeName, cure: Remedy) -> str:
+def remedy_command(status: Status, node: NodeName, remedy: Remedy) -> str:
     """Return the remedy's command for a node. If it has not reported how it runs, assume that it runs like this one."""
-    known = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
-    is_service = next((said for said in known if said is not None), False)
-    return (cure.of_service if is_service and cure.of_service else cure.command).format(
+    reported = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
+    is_service = next((flag for flag in reported if flag is not None), False)
+    return (remedy.service_command if is_service and remedy.service_command else remedy.command).format(
         node=node, study=next((study.name for study in status.studies if study.state == "training"), "NAME")
     )

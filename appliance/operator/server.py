@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from appliance.common.settings import Operator
-from appliance.http.server import served, tcp_listener, unix_listener
-from appliance.operator.admin_routes import acting
-from appliance.operator.auth import NAME
+from appliance.http.server import serve_routes, tcp_listener, unix_listener
+from appliance.operator.admin_routes import admin_routes
+from appliance.operator.auth import SOCKET_NAME
 from appliance.operator.backend import BackendSlot
-from appliance.operator.read_routes import monitoring, reading
+from appliance.operator.read_routes import monitoring_routes, read_routes
 
 LOOPBACK = "127.0.0.1"
 
@@ -36,33 +36,33 @@ async def operator_api(settings: Operator, state: Path) -> AsyncIterator[Backend
         OperatorError: a listener cannot be opened.
         OSError: the socket cannot be created in the state directory.
     """
-    subject = BackendSlot()
-    readable, changing = reading(subject, state), acting(subject)
+    backend = BackendSlot()
+    read_only, privileged = read_routes(backend, state), admin_routes(backend)
     async with contextlib.AsyncExitStack() as stack:
         listener = tcp_listener("operator.port", LOOPBACK, settings.port)
-        refused = _without_permission(changing, state / NAME)
-        await stack.enter_async_context(served(listener, [*readable, *refused], refuse_foreign_pages))
+        forbidden = _forbidden_routes(privileged, state / SOCKET_NAME)
+        await stack.enter_async_context(serve_routes(listener, [*read_only, *forbidden], reject_cross_origin))
         if settings.metrics is not None:
             host, _, port = settings.metrics.rpartition(":")
             listener = tcp_listener("operator.metrics", host.strip("[]"), int(port))
-            await stack.enter_async_context(served(listener, monitoring(subject, state)))
-        listener = stack.enter_context(unix_listener(state / NAME))
-        await stack.enter_async_context(served(listener, [*readable, *changing]))
-        yield subject
+            await stack.enter_async_context(serve_routes(listener, monitoring_routes(backend, state)))
+        listener = stack.enter_context(unix_listener(state / SOCKET_NAME))
+        await stack.enter_async_context(serve_routes(listener, [*read_only, *privileged]))
+        yield backend
 
 
-def _without_permission(routes: Iterable[web.RouteDef], path: Path) -> list[web.RouteDef]:
+def _forbidden_routes(routes: Iterable[web.RouteDef], path: Path) -> list[web.RouteDef]:
     """Return the same routes with a handler that responds with 403 and points to the Unix socket."""
 
-    async def refuse(_: web.Request) -> web.Response:
+    async def reject(_: web.Request) -> web.Response:
         text = f"permission required: use the p2pfl-node command, or curl --unix-socket {path}\n"
         return web.Response(status=403, text=text)
 
-    return [web.RouteDef(route.method, route.path, refuse, {}) for route in routes]
+    return [web.RouteDef(route.method, route.path, reject, {}) for route in routes]
 
 
 @web.middleware
-async def refuse_foreign_pages(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def reject_cross_origin(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject cross-origin and DNS rebinding requests from pages open in a local browser.
 
     In DNS rebinding, a website resolves its own name to the loopback address, so the browser lets its page read the
@@ -80,8 +80,8 @@ _HOST = re.compile(r"(?:\[(?P<six>[^\]]*)\]|(?P<name>[^:]*))(?::\d*)?")
 
 
 def _is_local(host: str) -> bool:
-    found = _HOST.fullmatch(host)
-    name = (found["six"] or found["name"] or "localhost") if found else None
+    match = _HOST.fullmatch(host)
+    name = (match["six"] or match["name"] or "localhost") if match else None
     if name is None or name.lower() == "localhost":
         return name is not None
     try:

@@ -6,11 +6,11 @@ from typing import Literal
 from msgspec import Struct
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term, Version
-from appliance.common.metrics import Better
+from appliance.common.metrics import MetricDirection
 from appliance.common.model_metadata import Gain, MetricName, Metrics, WallTime
 from appliance.common.settings import Member
 from appliance.common.study import Study
-from appliance.protocol.versioning import PROTOCOL
+from appliance.protocol.versioning import PROTOCOL_VERSION
 
 
 class ModelView(Struct, frozen=True):
@@ -32,14 +32,14 @@ class ModelView(Struct, frozen=True):
     because: str = ""
 
 
-class JudgedView(Struct, frozen=True):
+class EvaluationView(Struct, frozen=True):
     """A committed model's metrics on the validation sets of all sites combined."""
 
     version: Version
     metrics: Metrics
 
 
-class HereView(Struct, frozen=True):
+class LocalEvaluationView(Struct, frozen=True):
     """A committed model's metrics on this site's validation set.
 
     Attributes:
@@ -183,7 +183,7 @@ class LineageEntry(Struct, frozen=True):
         return math.nan if self.metrics is None else self.metrics.loss
 
 
-StudyStanding = Literal["training", "waiting", "paused", "finished"]
+StudyPhase = Literal["training", "waiting", "paused", "finished"]
 
 
 class StudyView(Struct, frozen=True):
@@ -208,15 +208,15 @@ class StudyView(Struct, frozen=True):
     """
 
     name: StudyName
-    state: StudyStanding
+    state: StudyPhase
     text: str
     round: Round | None
     model: ModelView | None
     metrics: Metrics | None
-    best: JudgedView | None
+    best: EvaluationView | None
     sites: dict[NodeName, SiteView]
     watch: MetricName = "accuracy"
-    better: Better = "higher"
+    better: MetricDirection = "higher"
     approvals: str = ""
     needs: int = 1
     lacks: int = 0
@@ -352,11 +352,11 @@ class Status(Struct, frozen=True):
     uptime_s: float
     network: NetworkView
     faults: list[str]
-    judged: JudgedView | None = None
-    best: JudgedView | None = None
-    here: HereView | None = None
+    judged: EvaluationView | None = None
+    best: EvaluationView | None = None
+    here: LocalEvaluationView | None = None
     watch: MetricName = "accuracy"
-    better: Better = "higher"
+    better: MetricDirection = "higher"
     sites: dict[NodeName, SiteView] = {}
     is_member: bool = True
     at: WallTime = 0.0
@@ -377,7 +377,7 @@ class Status(Struct, frozen=True):
     cluster: str = ""
     voters: list[NodeName] = []
     liars: int = 0
-    protocol: int = PROTOCOL
+    protocol: int = PROTOCOL_VERSION
     engine: str = "p2pfl"
     overdue_s: float = 0.0
 

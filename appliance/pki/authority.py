@@ -18,14 +18,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.pki.certificates import MALFORMED, cluster_of, name_problem
+from appliance.pki.certificates import X509_ERRORS, get_cluster_name, node_name_error
 
-AUTHORITY_LIFETIME = timedelta(days=3652)
+CA_LIFETIME = timedelta(days=3652)
 NODE_LIFETIME = timedelta(days=825)
 _CLOCK_SKEW = timedelta(hours=1)
 
 
-def new_key() -> ec.EllipticCurvePrivateKey:
+def generate_key() -> ec.EllipticCurvePrivateKey:
     """Generate a P-256 private key for a node or a CA."""
     return ec.generate_private_key(ec.SECP256R1())
 
@@ -42,7 +42,7 @@ def certificate_pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def request_pem(node: NodeName, key: ec.EllipticCurvePrivateKey) -> bytes:
+def csr_pem(node: NodeName, key: ec.EllipticCurvePrivateKey) -> bytes:
     """Return a certificate signing request (CSR) for a node, as PEM. It does not contain the private key.
 
     Raises:
@@ -64,17 +64,17 @@ class Authority:
     @classmethod
     def create(cls, cluster: str, *, now: datetime | None = None) -> "Authority":
         """Create a new CA for a cluster."""
-        key = new_key()
+        key = generate_key()
         subject = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
                 x509.NameAttribute(NameOID.COMMON_NAME, "p2pfl-node authority"),
             ]
         )
-        builder = _begin(subject, key.public_key(), AUTHORITY_LIFETIME, now).issuer_name(subject)
+        builder = _certificate_builder(subject, key.public_key(), CA_LIFETIME, now).issuer_name(subject)
         # path_length=0 rules out intermediate CAs.
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        builder = builder.add_extension(_usage(signs_certificates=True), critical=True)
+        builder = builder.add_extension(_key_usage(signs_certificates=True), critical=True)
         return cls(key, builder.sign(key, SHA256()))
 
     @classmethod
@@ -88,7 +88,7 @@ class Authority:
             parsed_key = serialization.load_pem_private_key(key, None)
             parsed = x509.load_pem_x509_certificate(certificate)
             public_key = parsed.public_key()
-        except MALFORMED:
+        except X509_ERRORS:
             raise OperatorError("the CA key or certificate is not valid PEM") from None
         if not isinstance(parsed_key, ec.EllipticCurvePrivateKey) or parsed_key.public_key() != public_key:
             raise OperatorError("the CA key does not match the CA certificate")
@@ -109,17 +109,17 @@ class Authority:
         names: list[x509.GeneralName] = [x509.DNSName(node)]
         with contextlib.suppress(ValueError):
             names.append(x509.IPAddress(ipaddress.ip_address(host)))
-        builder = _begin(_subject(node, cluster_of(self.certificate)), key, NODE_LIFETIME, now)
+        builder = _certificate_builder(_subject(node, get_cluster_name(self.certificate)), key, NODE_LIFETIME, now)
         builder = builder.issuer_name(self.certificate.subject)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        builder = builder.add_extension(_usage(signs_certificates=False), critical=True)
-        both = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-        builder = builder.add_extension(both, critical=False)
+        builder = builder.add_extension(_key_usage(signs_certificates=False), critical=True)
+        extended_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+        builder = builder.add_extension(extended_usage, critical=False)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
         return builder.add_extension(issuer, critical=False).sign(self.key, SHA256())
 
-    def issue_from_request(self, request: bytes, *, host: str = "", now: datetime | None = None) -> x509.Certificate:
+    def issue_from_csr(self, request: bytes, *, host: str = "", now: datetime | None = None) -> x509.Certificate:
         """Issue a certificate for a CSR (PEM). Only the name and the public key are taken from the CSR.
 
         Raises:
@@ -129,10 +129,10 @@ class Authority:
             parsed = x509.load_pem_x509_csr(request)
             names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             dns = names.get_values_for_type(x509.DNSName)
-            sound, key = parsed.is_signature_valid, parsed.public_key()
-        except MALFORMED:
+            is_signed, key = parsed.is_signature_valid, parsed.public_key()
+        except X509_ERRORS:
             raise OperatorError("the request is not a certificate signing request that names a node") from None
-        if not sound or len(dns) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
+        if not is_signed or len(dns) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
             raise OperatorError("the request must contain one node name and be signed with its own P-256 key")
         if not isinstance(key.curve, ec.SECP256R1):
             raise OperatorError(f"the request's key must use the curve P-256, not {key.curve.name}")
@@ -140,7 +140,7 @@ class Authority:
 
 
 def _check_name(node: str) -> None:
-    problem = name_problem(node)
+    problem = node_name_error(node)
     if problem:
         raise OperatorError(f"the node name {node!r} {problem}")
 
@@ -150,7 +150,7 @@ def _subject(node: NodeName, cluster: str = "") -> x509.Name:
     return x509.Name([*organisation, x509.NameAttribute(NameOID.COMMON_NAME, node)])
 
 
-def _begin(
+def _certificate_builder(
     subject: x509.Name, key: ec.EllipticCurvePublicKey, lifetime: timedelta, now: datetime | None
 ) -> x509.CertificateBuilder:
     start = now or datetime.now(UTC)
@@ -165,7 +165,7 @@ def _begin(
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import NameOID
 
-MALFORMED = (
+X509_ERRORS = (
     ValueError,
     TypeError,
     InvalidSignature,
@@ -23,10 +23,10 @@ MALFORMED = (
 )
 """Exceptions that ``cryptography`` raises for an untrusted certificate or CSR. They have no common base class."""
 
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-def name_problem(name: str) -> str:
+def node_name_error(name: str) -> str:
     """Return the reason why a node name is not valid in a certificate, or an empty string if it is.
 
     IP addresses are rejected: TLS would match them against a certificate's IP SANs, which are not identities.
@@ -34,26 +34,26 @@ def name_problem(name: str) -> str:
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        legal = len(name) <= 63 and all(_LABEL.fullmatch(label) for label in name.split("."))
-        return "" if legal else "must be a DNS name of lower-case letters, digits, hyphens and dots"
+        is_valid = len(name) <= 63 and all(_DNS_LABEL.fullmatch(label) for label in name.split("."))
+        return "" if is_valid else "must be a DNS name of lower-case letters, digits, hyphens and dots"
     return "must not be an IP address"
 
 
-def node_name_of(certificate: x509.Certificate) -> str | None:
+def get_node_name(certificate: x509.Certificate) -> str | None:
     """Return the node name, which is the certificate's only DNS SAN, or None if there is not exactly one."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except MALFORMED:
+    except X509_ERRORS:
         return None
     dns = names.get_values_for_type(x509.DNSName)
     return dns[0] if len(dns) == 1 else None
 
 
-def cluster_of(ca: x509.Certificate) -> str:
+def get_cluster_name(ca: x509.Certificate) -> str:
     """Return the cluster name from the organization attribute of the CA certificate. It may be empty."""
     try:
         attributes = ca.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
-    except MALFORMED:
+    except X509_ERRORS:
         return ""
     return str(attributes[0].value) if attributes else ""
 
@@ -63,7 +63,7 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(ca)
         constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
-    except MALFORMED:
+    except X509_ERRORS:
         return False
     return not constraints.ca
 
@@ -73,13 +73,13 @@ def is_valid_at(certificate: x509.Certificate, now: datetime) -> bool:
     return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
 
 
-def has_signed(certificate: x509.Certificate, signature: bytes, content: bytes) -> bool:
+def verify_signature(certificate: x509.Certificate, signature: bytes, content: bytes) -> bool:
     """Return whether a signature (ECDSA P-256, SHA-256) over ``content`` is valid for the certificate's key."""
     try:
         key = certificate.public_key()
         if not isinstance(key, PublicKey) or key.curve.name != "secp256r1":
             return False
         key.verify(signature, content, ECDSA(SHA256()))
-    except MALFORMED:
+    except X509_ERRORS:
         return False
     return True

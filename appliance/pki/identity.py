@@ -17,13 +17,13 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Identity
 from appliance.pki.authority import certificate_pem, key_pem
-from appliance.pki.certificates import MALFORMED, node_name_of
+from appliance.pki.certificates import X509_ERRORS, get_node_name
 from appliance.pki.leader_statements import signed_content
 from appliance.pki.trust_store import TrustStore
 from appliance.storage.files import write_atomically
-from appliance.storage.secret_files import read_file, read_guarded
+from appliance.storage.secret_files import read_file, read_secret
 
-LANE, PASS, POST = "p2pfl-lane/1", "p2pfl-pass/1", "http/1.1"
+ALPN_STREAM, ALPN_RELAY, ALPN_HTTP = "p2pfl-lane/1", "p2pfl-pass/1", "http/1.1"
 """ALPN protocol names: a consensus stream, a relayed or reverse connection, and HTTP."""
 
 
@@ -37,21 +37,21 @@ class NodeIdentity:
         self,
         files: Identity,
         trust: TrustStore,
-        authority: x509.Certificate,
+        ca: x509.Certificate,
         certificate: x509.Certificate,
         key: EllipticCurvePrivateKey,
     ) -> None:
-        self.node: NodeName = node_name_of(certificate) or ""
+        self.node: NodeName = get_node_name(certificate) or ""
         self.trust = trust
         """The trust store as read from the files. The node may know newer CRLs."""
         self._certificate = certificate
         self.certificate_der = certificate.public_bytes(Encoding.DER)
         self.expires_at = certificate.not_valid_after_utc
         """The expiry time of the certificate (timezone-aware, UTC)."""
-        self.authority_expires_at = authority.not_valid_after_utc
+        self.ca_expires_at = ca.not_valid_after_utc
         """The expiry time of the issuing CA's certificate."""
         self.serial = certificate.serial_number
-        self._trusted = files.ca
+        self._ca_file = files.ca
         self._files = files
         self._key = key
 
@@ -65,33 +65,33 @@ class NodeIdentity:
         now = now or datetime.now(UTC)
         trust = TrustStore.read(files.ca)
         certificate = read_certificate(files.certificate)
-        key = _private_key(files.private_key)
-        place = files.certificate
+        key = _read_private_key(files.private_key)
+        cert_path = files.certificate
         if key.public_key() != certificate.public_key():
             raise OperatorError(
-                f"{files.private_key}: this private key does not match the certificate {place}; "
+                f"{files.private_key}: this private key does not match the certificate {cert_path}; "
                 "install the key and certificate that belong together"
             )
-        authority = trust.issuer_of(certificate)
-        if authority is None:
+        ca = trust.find_issuer(certificate)
+        if ca is None:
             raise OperatorError(
-                f"{place}: this certificate is not signed by the CA in {files.ca}; "
+                f"{cert_path}: this certificate is not signed by the CA in {files.ca}; "
                 "have the cluster's CA issue one (p2pfl-node pki csr, then pki issue)"
             )
-        name = node_name_of(certificate)
+        name = get_node_name(certificate)
         if name != node:
             raise OperatorError(
-                f"{place}: is the certificate of {name or 'no node'}, but this node is {node}; "
+                f"{cert_path}: is the certificate of {name or 'no node'}, but this node is {node}; "
                 "correct the key `node` in the configuration, or install this node's certificate"
             )
-        for file, holder in ((files.ca, authority), (place, certificate)):
-            _check_time(file, holder, now)
-        identity = cls(files, trust, authority, certificate, key)
+        for file, cert in ((files.ca, ca), (cert_path, certificate)):
+            _check_validity_period(file, cert, now)
+        identity = cls(files, trust, ca, certificate, key)
         try:
-            identity._show(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+            identity._load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         except ssl.SSLError as error:
             raise OperatorError(
-                f"{place}: TLS can't use this certificate and its key ({error.reason}); have a new one issued "
+                f"{cert_path}: TLS can't use this certificate and its key ({error.reason}); have a new one issued "
                 "(p2pfl-node pki renew)"
             ) from None
         return identity
@@ -104,22 +104,22 @@ class NodeIdentity:
         """Sign content that already begins with its own domain separation label."""
         return self._key.sign(content, ECDSA(SHA256()))
 
-    def days_left(self, now: datetime | None = None) -> list[tuple[str, Path, float]]:
+    def days_until_expiry(self, now: datetime | None = None) -> list[tuple[str, Path, float]]:
         """Return (owner, path, days until expiry) for the node certificate and for the CA certificate."""
         now = now or datetime.now(UTC)
-        ends = (
+        expiries = (
             ("this node's", self._files.certificate, self.expires_at),
-            ("the authority's", self._files.ca, self.authority_expires_at),
+            ("the authority's", self._files.ca, self.ca_expires_at),
         )
-        return [(whose, path, (end - now) / timedelta(days=1)) for whose, path, end in ends]
+        return [(owner, path, (end - now) / timedelta(days=1)) for owner, path, end in expiries]
 
-    def rely_on(self, trust: TrustStore, path: Path) -> None:
+    def use_trust_store(self, trust: TrustStore, path: Path) -> None:
         """Use ``trust`` for all TLS contexts created from now on.
 
         OpenSSL reads it from a file, so it is written to ``path``. Raises StateError.
         """
         write_atomically(path, trust.pem, 0o600)
-        self._trusted = path
+        self._ca_file = path
 
     def server_context(self) -> ssl.SSLContext:
         """Return the mesh's server-side TLS context: TLS 1.3, requiring a client certificate from a trusted CA."""
@@ -127,24 +127,24 @@ class NodeIdentity:
         context.verify_mode = ssl.CERT_REQUIRED
         # Peers keep their connections for hours, so session tickets would be wasted.
         context.num_tickets = 0
-        context.set_alpn_protocols([LANE, PASS, POST])
-        return self._equip(context)
+        context.set_alpn_protocols([ALPN_STREAM, ALPN_RELAY, ALPN_HTTP])
+        return self._configure(context)
 
-    def client_context(self, *, takes_revoked: bool = False) -> ssl.SSLContext:
+    def client_context(self, *, allow_revoked: bool = False) -> ssl.SSLContext:
         """Return the mesh's client-side TLS context: TLS 1.3, and the peer's certificate must match the dialed name."""
-        context = self._equip(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        if takes_revoked:
+        context = self._configure(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        if allow_revoked:
             context.verify_flags &= ~ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
         return context
 
-    def _equip(self, context: ssl.SSLContext) -> ssl.SSLContext:
+    def _configure(self, context: ssl.SSLContext) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.load_verify_locations(cafile=self._trusted)
+        context.load_verify_locations(cafile=self._ca_file)
         context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
-        self._show(context)
+        self._load_cert_chain(context)
         return context
 
-    def _show(self, context: ssl.SSLContext) -> None:
+    def _load_cert_chain(self, context: ssl.SSLContext) -> None:
         """Load this node's certificate and key into a TLS context. Raises ssl.SSLError."""
         with _as_file(certificate_pem(self._certificate)) as certificate, _as_file(key_pem(self._key)) as key:
             context.load_cert_chain(certificate, key)
@@ -153,13 +153,13 @@ class NodeIdentity:
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
     """Yield a read-once path to ``content`` for OpenSSL, which only reads files. It is a pipe, so nothing hits disk."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     try:
-        with os.fdopen(writing, "wb") as pipe:
+        with os.fdopen(write_fd, "wb") as pipe:
             pipe.write(content)
-        yield f"/proc/self/fd/{reading}"
+        yield f"/proc/self/fd/{read_fd}"
     finally:
-        os.close(reading)
+        os.close(read_fd)
 
 
 def read_certificate(path: Path) -> x509.Certificate:
@@ -168,22 +168,22 @@ def read_certificate(path: Path) -> x509.Certificate:
         certificate = x509.load_pem_x509_certificate(read_file(path))
         certificate.public_key()  # force parsing, which is lazy
         return certificate
-    except MALFORMED:
+    except X509_ERRORS:
         raise OperatorError(f"{path}: is not a PEM certificate; install the one that was issued") from None
 
 
-def _private_key(path: Path) -> EllipticCurvePrivateKey:
-    content = read_guarded(path)
+def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
+    content = read_secret(path)
     try:
         key = load_pem_private_key(content, None)
-    except MALFORMED:
+    except X509_ERRORS:
         raise OperatorError(f"{path}: is not an unencrypted PEM private key; install this node's key") from None
     if not isinstance(key, EllipticCurvePrivateKey):
         raise OperatorError(f"{path}: is not an elliptic-curve key (P-256); create one with p2pfl-node pki csr")
     return key
 
 
-def _check_time(path: Path, certificate: x509.Certificate, now: datetime) -> None:
+def _check_validity_period(path: Path, certificate: x509.Certificate, now: datetime) -> None:
     if now > certificate.not_valid_after_utc:
         end = certificate.not_valid_after_utc
         raise OperatorError(f"{path}: this certificate expired on {end:%Y-%m-%d}; have a new one issued (pki issue)")

@@ -8,12 +8,12 @@ from cryptography import x509
 from appliance.common.clock import WallClock, wall_clock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
-from appliance.pki.certificates import MALFORMED, has_signed, is_valid_at, node_name_of
+from appliance.pki.certificates import X509_ERRORS, get_node_name, is_valid_at, verify_signature
 from appliance.pki.trust_store import TrustStore
 from appliance.protocol.messages import LeaderStatement, SignedStatement, decode_statement
 
 _SIGNATURE_LABEL = b"p2pfl-node/statement/1\x00"
-_CACHED_CERTIFICATES = 64
+_CACHE_SIZE = 64
 
 
 def signed_content(payload: bytes) -> bytes:
@@ -44,17 +44,17 @@ class StatementVerifier:
         self._cluster = cluster
         self._members = frozenset(members)
         self._clock = clock
-        self._known: OrderedDict[bytes, tuple[NodeName, x509.Certificate]] = OrderedDict()
+        self._cache: OrderedDict[bytes, tuple[NodeName, x509.Certificate]] = OrderedDict()
 
     def set_trust(self, trust: TrustStore) -> None:
         """Replace the trust store."""
         self._trust = trust
-        self._known.clear()
+        self._cache.clear()
 
     def set_members(self, members: Iterable[NodeName]) -> None:
         """Replace the set of nodes whose statements are accepted."""
         self._members = frozenset(members)
-        self._known.clear()
+        self._cache.clear()
 
     def verify(self, signed: SignedStatement) -> tuple[NodeName, LeaderStatement]:
         """Verify a signed statement, and return its signer and the decoded statement.
@@ -65,10 +65,10 @@ class StatementVerifier:
             RemoteError: the certificate is untrusted, not currently valid or not a member's; the signature is invalid;
                 or the statement is for another cluster or names a leader other than its signer.
         """
-        name, certificate = self._member(signed.certificate)
+        name, certificate = self._verify_certificate(signed.certificate)
         if not is_valid_at(certificate, self._clock()):
             raise RemoteError(f"statement: the certificate of {name} is expired or not yet valid")
-        if not has_signed(certificate, signed.signature, signed_content(signed.payload)):
+        if not verify_signature(certificate, signed.signature, signed_content(signed.payload)):
             raise RemoteError(f"statement: the signature of {name} is invalid")
         statement = decode_statement(signed.payload)
         if statement.cluster != self._cluster:
@@ -77,22 +77,22 @@ class StatementVerifier:
             raise RemoteError(f"statement: {name} signed it, but it names another leader")
         return name, statement
 
-    def _member(self, der: bytes) -> tuple[NodeName, x509.Certificate]:
+    def _verify_certificate(self, der: bytes) -> tuple[NodeName, x509.Certificate]:
         """Return the node name and parsed certificate. Only valid ones are cached, so invalid ones can't evict them."""
-        known = self._known.get(der)
-        if known is not None:
-            self._known.move_to_end(der)
-            return known
+        cached = self._cache.get(der)
+        if cached is not None:
+            self._cache.move_to_end(der)
+            return cached
         try:
             certificate = x509.load_der_x509_certificate(der)
-        except MALFORMED:
+        except X509_ERRORS:
             raise RemoteError("statement: its certificate is not valid DER") from None
         if certificate.serial_number in self._trust.revoked:
             raise RemoteError("statement: its certificate is revoked")
-        name = node_name_of(certificate) if self._trust.issuer_of(certificate) else None
+        name = get_node_name(certificate) if self._trust.find_issuer(certificate) else None
         if name is None or name not in self._members:
             raise RemoteError("statement: its certificate was not issued to a member by this cluster's CA")
-        self._known[der] = name, certificate
-        if len(self._known) > _CACHED_CERTIFICATES:
-            self._known.popitem(last=False)
+        self._cache[der] = name, certificate
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.popitem(last=False)
         return name, certificate

@@ -6,42 +6,42 @@ import msgspec
 from cryptography import x509
 
 from appliance.common.errors import RemoteError
-from appliance.pki.certificates import MALFORMED, has_signed, node_name_of
+from appliance.pki.certificates import X509_ERRORS, get_node_name, verify_signature
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore
-from appliance.protocol.requests import SignedRequest, SiteRequest, read_demand
+from appliance.protocol.requests import SignedRequest, SiteRequest, decode_site_request
 
 _LABEL = b"p2pfl-node/demand/1\x00"
 
 
-def sign(demand: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
+def sign_request(request: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
     """Sign a request with this node's key."""
-    content = msgspec.msgpack.encode(demand)
-    return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_content(cluster, content)))
+    content = msgspec.msgpack.encode(request)
+    return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_signed_content(cluster, content)))
 
 
-def check(demanded: SignedRequest, trust: TrustStore, cluster: str) -> SiteRequest:
+def verify_request(signed: SignedRequest, trust: TrustStore, cluster: str) -> SiteRequest:
     """Return the decoded request. Raises RemoteError unless it is signed by the site that it names.
 
     Expiry and revocation are deliberately ignored, so that all nodes accept the same entries into their logs.
     """
-    demand = read_demand(demanded)
+    request = decode_site_request(signed)
     try:
-        certificate = x509.load_der_x509_certificate(demanded.certificate)
-    except MALFORMED:
+        certificate = x509.load_der_x509_certificate(signed.certificate)
+    except X509_ERRORS:
         raise RemoteError("a request with a malformed certificate") from None
-    if node_name_of(certificate) != demand.by or trust.issuer_of(certificate) is None:
+    if get_node_name(certificate) != request.by or trust.find_issuer(certificate) is None:
         raise RemoteError("a request with another node's certificate")
-    if not has_signed(certificate, demanded.signature, _content(cluster, demanded.content)):
+    if not verify_signature(certificate, signed.signature, _signed_content(cluster, signed.content)):
         raise RemoteError("a request with an invalid signature")
-    return demand
+    return request
 
 
-def is_current(demanded: SignedRequest, trust: TrustStore, now: datetime) -> bool:
+def has_current_certificate(signed: SignedRequest, trust: TrustStore, now: datetime) -> bool:
     """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
-    certificate = x509.load_der_x509_certificate(demanded.certificate)
+    certificate = x509.load_der_x509_certificate(signed.certificate)
     return certificate.serial_number not in trust.revoked and now <= certificate.not_valid_after_utc
 
 
-def _content(cluster: str, content: bytes) -> bytes:
+def _signed_content(cluster: str, content: bytes) -> bytes:
     return _LABEL + cluster.encode() + b"\x00" + content

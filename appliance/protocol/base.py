@@ -14,6 +14,6 @@ class Message(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
     """Base of the messages between nodes. Each subclass declares a literal tag, which is part of the wire format."""
 
 
-def wire_tag(kind: type[Struct]) -> str:
+def wire_tag(struct_type: type[Struct]) -> str:
     """Return a struct's tag on the wire and in the log, which is independent of its class name."""
-    return str(kind.__struct_config__.tag)
+    return str(struct_type.__struct_config__.tag)

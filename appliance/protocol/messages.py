@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from appliance.common.absence import Absence
-from appliance.common.buffers import NOTHING, Content
+from appliance.common.buffers import EMPTY_VIEW, BytesLike
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Identifier, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.common.model_metadata import Encoding, Epsilon, RoundKind, SampleCount, WallTime
@@ -45,7 +45,7 @@ Seconds = Annotated[float, Meta(ge=0.0, le=1e9)]
 UpdateId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 ClusterName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,64}\Z")]
 SoftwareVersion = Annotated[str, Meta(pattern=r"^[0-9][0-9A-Za-z.+-]{0,39}\Z")]
-Bytes = Annotated[int, Meta(ge=0, lt=2**62)]
+ByteCount = Annotated[int, Meta(ge=0, lt=2**62)]
 TokenBytes = Annotated[bytes, Meta(min_length=256, max_length=512)]
 """A big-endian integer below the modulus of the round's token key, with the length of the modulus (RFC 9474)."""
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -149,7 +149,7 @@ class SignedStatement(Message, frozen=True, tag="Signed"):
     payload: Annotated[bytes, Meta(max_length=65_536)]
     certificate: Annotated[bytes, Meta(max_length=4096)]
     signature: Annotated[bytes, Meta(max_length=256)]
-    body: memoryview = NOTHING
+    body: memoryview = EMPTY_VIEW
 
 
 class EnvelopeMessage(Message, frozen=True, tag="Sealed"):
@@ -210,8 +210,8 @@ class NodeReport(Message, frozen=True, tag="Condition"):
     version: SoftwareVersion
     at: WallTime
     certificate_ends: WallTime
-    disk_free: Bytes = 0
-    disk_total: Bytes = 0
+    disk_free: ByteCount = 0
+    disk_total: ByteCount = 0
     lacks: Literal["trainer", "task"] | None = None
     is_service: bool = False
 
@@ -246,14 +246,14 @@ class ForwardedReply(Message, frozen=True, tag="Answered"):
     refusal: Reason
 
 
-class UpgradeWanted(Message, frozen=True, tag="UpgradeWanted"):
+class UpgradeRequest(Message, frozen=True, tag="UpgradeWanted"):
     """The leader's request that a member sign an ``AcceptProtocol`` for a protocol version."""
 
     term: Term
     protocol: ProtocolNumber
 
 
-class UpgradeSigned(Message, frozen=True, tag="UpgradeSigned"):
+class UpgradeReply(Message, frozen=True, tag="UpgradeSigned"):
     """A member's signed ``AcceptProtocol``."""
 
     term: Term
@@ -326,8 +326,8 @@ MeshMessage = (
     | ResignRequest
     | ForwardedRequest
     | ForwardedReply
-    | UpgradeWanted
-    | UpgradeSigned
+    | UpgradeRequest
+    | UpgradeReply
     | SnapshotRequest
     | SnapshotReply
     | RelayedEnvelope
@@ -407,7 +407,7 @@ def encode(message: MeshMessage | LeaderStatement | ToLeader | ToParticipant) ->
     return _encoder.encode(message)
 
 
-def decode_mesh(content: Content) -> MeshMessage:
+def decode_mesh(content: BytesLike) -> MeshMessage:
     """Decode a mesh message. Raises RemoteError if it is malformed."""
     return _decode(_mesh_decoder, content)
 
@@ -427,14 +427,14 @@ def decode_to_participant(content: bytes | memoryview) -> ToParticipant:
     return _decode(_to_participant_decoder, content)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], content: Content) -> T:
+def _decode(decoder: msgspec.msgpack.Decoder[T], content: BytesLike) -> T:
     try:
         return decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteError(f"malformed message{_quotable(str(error))}") from None
+        raise RemoteError(f"malformed message{_safe_error_detail(str(error))}") from None
 
 
-def _quotable(problem: str) -> str:
+def _safe_error_detail(problem: str) -> str:
     """Return a msgspec error as a suffix if it names only our own types and fields; otherwise an empty string.
 
     Other errors quote the peer's input (the name of an unknown field) or offsets in it. A malicious peer could use them

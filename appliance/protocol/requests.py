@@ -9,9 +9,9 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
 from appliance.common.model_metadata import WallTime
 from appliance.common.settings import Host, Member, Port
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 
-Why = Annotated[str, Meta(max_length=300)]
+ReasonText = Annotated[str, Meta(max_length=300)]
 
 
 class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
@@ -22,7 +22,7 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     """Append a study to the queue."""
 
     study: Study
-    first: FirstModel
+    first: InitialModel
 
 
 class SetApproval(_Request, frozen=True, tag="Decide"):
@@ -106,7 +106,7 @@ class SiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
     change: Change
 
 
-_demand_decoder = msgspec.msgpack.Decoder(SiteRequest)
+_site_request_decoder = msgspec.msgpack.Decoder(SiteRequest)
 
 
 class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demanded"):
@@ -124,10 +124,10 @@ class SignedRequest(Struct, frozen=True, forbid_unknown_fields=True, tag="Demand
     signature: Annotated[bytes, Meta(max_length=80)]
 
 
-def read_demand(demanded: SignedRequest) -> SiteRequest:
+def decode_site_request(signed: SignedRequest) -> SiteRequest:
     """Decode the request without verifying its signature. Raises RemoteError if it is malformed."""
     try:
-        return _demand_decoder.decode(demanded.content)
+        return _site_request_decoder.decode(signed.content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise RemoteError("malformed signed request") from None
 

@@ -13,10 +13,10 @@ from msgspec import Meta
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Term
 from appliance.protocol.base import ExchangeKey, Message, ReplySecret
 
-RosterId = Annotated[bytes, Meta(min_length=32, max_length=32)]
+CohortId = Annotated[bytes, Meta(min_length=32, max_length=32)]
 """The SHA-256 of a domain label and the encoded ``Cohort``."""
-Names = Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
-HeldShare = Annotated[bytes, Meta(min_length=98, max_length=98)]
+NodeNames = Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
+ShareWithHash = Annotated[bytes, Meta(min_length=98, max_length=98)]
 """The SHA-256 of a self-mask seed, and a Shamir share of that seed."""
 
 
@@ -41,12 +41,12 @@ class Cohort(Message, frozen=True, tag="Roster"):
     round: Round
     attempt: Annotated[int, Meta(ge=1, lt=2**62)]
     base: Digest
-    voters: Names
-    members: Names
-    holders: Names
+    voters: NodeNames
+    members: NodeNames
+    holders: NodeNames
 
     @property
-    def id(self) -> RosterId:
+    def id(self) -> CohortId:
         """The id by which all other messages refer to this cohort."""
         return hashlib.sha256(b"p2pfl-node/roster/1\0" + msgspec.msgpack.encode(self)).digest()
 
@@ -58,7 +58,7 @@ class AdvertiseKeys(Message, frozen=True, tag="SumKey"):
         kem_key: an ML-KEM-768 key (FIPS 203), which protects traffic recorded today against future quantum computers.
     """
 
-    roster: RosterId
+    roster: CohortId
     public_key: ExchangeKey
     kem_key: Annotated[bytes, Meta(min_length=1184, max_length=1184)]
 
@@ -72,7 +72,7 @@ class SeedShare(Message, frozen=True, tag="SumShare"):
         sealed: the encrypted share, with the SHA-256 that verifies the reconstructed seed.
     """
 
-    roster: RosterId
+    roster: CohortId
     public_key: ExchangeKey
     kem: Annotated[bytes, Meta(min_length=1088, max_length=1088)]
     sealed: Annotated[bytes, Meta(min_length=114, max_length=114)]
@@ -83,7 +83,7 @@ class SharesStored(Message, frozen=True, tag="SumHeld"):
 
     term: Term
     round: Round
-    roster: RosterId
+    roster: CohortId
 
 
 class SharesMissing(Message, frozen=True, tag="SumStuck"):
@@ -91,27 +91,27 @@ class SharesMissing(Message, frozen=True, tag="SumStuck"):
 
     term: Term
     round: Round
-    roster: RosterId
-    missing: Names
+    roster: CohortId
+    missing: NodeNames
 
 
 class MaskedUpdate(Message, frozen=True, tag="Masked"):
     """A member's masked update. It looks random; only the sum of all masked updates can be unmasked."""
 
-    roster: RosterId
+    roster: CohortId
     numbers: memoryview
 
 
 class MaskedUpdateAck(Message, frozen=True, tag="Taken"):
     """The leader's acknowledgement of a ``MaskedUpdate``."""
 
-    roster: RosterId
+    roster: CohortId
 
 
 class SelfMaskSeeds(Message, frozen=True, tag="Locks"):
     """A committed sum's self-mask seeds, concatenated in member order and encrypted under the holder's reply secret."""
 
-    roster: RosterId
+    roster: CohortId
     sealed: Annotated[bytes, Meta(max_length=65_536)]
 
 
@@ -124,7 +124,7 @@ class UnmaskShares(Message, frozen=True, tag="Unlock"):
         reply_secret: the secret under which the ``SelfMaskSeeds`` reply is encrypted.
     """
 
-    roster: RosterId
+    roster: CohortId
     lock: Annotated[bytes, Meta(max_length=32)]
-    shares: Annotated[tuple[HeldShare, ...], Meta(max_length=1000)]
+    shares: Annotated[tuple[ShareWithHash, ...], Meta(max_length=1000)]
     reply_secret: ReplySecret

@@ -13,13 +13,13 @@ from appliance.common.study import Study
 from appliance.protocol.base import wire_tag
 from appliance.protocol.requests import Change, Request, StartStudy
 
-PROTOCOL = 2
+PROTOCOL_VERSION = 2
 """The protocol version of this release. Each release has its own."""
 
-SIGNED_CHANGES = 2
+SIGNED_CHANGES_VERSION = 2
 """The first protocol version in which additions, promotions and rollbacks need a signed request."""
 
-NEW: dict[str, int] = {
+FEATURE_VERSIONS: dict[str, int] = {
     "AcceptProtocol": 2,
     "AuthorizeRollback": 2,
     "Finalize": 2,
@@ -35,50 +35,54 @@ A study key is written ``privacy.xyz``, and a value ``privacy.exchange = "xyz"``
 as its wire tag, ``Xyz``, and a field of a message, request or log entry as ``Stored.xyz`` or ``Opening.sealed.xyz``.
 """
 
-HANDSHAKE = frozenset({"UpgradeWanted", "UpgradeSigned"})
+UPGRADE_HANDSHAKE_TAGS = frozenset({"UpgradeWanted", "UpgradeSigned"})
 """The wire tags of the messages that negotiate a ``ProtocolUpgrade``, and are therefore allowed before it."""
 
 T = TypeVar("T", bound=Struct)
 
 
-def news_in(asked: Study | Request | Change) -> Mapping[str, int]:
+def required_features(subject: Study | Request | Change) -> Mapping[str, int]:
     """Return the entries of ``FEATURE_VERSIONS`` that a study or a request uses."""
-    asked = asked.study if isinstance(asked, StartStudy) else asked
-    kind = "" if isinstance(asked, Study) else wire_tag(type(asked))
-    return {name: NEW[name] for name in _names(kind, msgspec.to_builtins(asked)) if name in NEW}
+    subject = subject.study if isinstance(subject, StartStudy) else subject
+    tag = "" if isinstance(subject, Study) else wire_tag(type(subject))
+    return {
+        name: FEATURE_VERSIONS[name]
+        for name in _feature_names(tag, msgspec.to_builtins(subject))
+        if name in FEATURE_VERSIONS
+    }
 
 
-def _names(key: str, value: object) -> Iterator[str]:
+def _feature_names(key: str, value: object) -> Iterator[str]:
     yield key
     if isinstance(value, dict):
-        for name, each in value.items():
-            yield from _names(f"{key}.{name}" if key else name, each)
+        for name, item in value.items():
+            yield from _feature_names(f"{key}.{name}" if key else name, item)
     elif isinstance(value, list):
-        for each in value:
-            yield from _names(key, each)
+        for item in value:
+            yield from _feature_names(key, item)
     else:
         yield f"{key} = {msgspec.json.encode(value).decode()}"
 
 
-def is_known(message: Struct, number: int) -> bool:
+def is_supported(message: Struct, version: int) -> bool:
     """Return whether nodes at protocol ``version`` support this message type."""
-    kind = wire_tag(type(message))
-    return kind in HANDSHAKE or NEW.get(kind, 1) <= number
+    tag = wire_tag(type(message))
+    return tag in UPGRADE_HANDSHAKE_TAGS or FEATURE_VERSIONS.get(tag, 1) <= version
 
 
-def fitted(thing: T, number: int, place: str = "") -> T:
+def downgrade_to(struct: T, version: int, path: str = "") -> T:
     """Return a message or log entry without the fields that protocol ``version`` lacks.
 
     ``path`` is the position of ``struct`` within an enclosing message. A nested ``Request`` is left intact, because it
     is rejected unless all members support all of it.
     """
-    if all(since <= number for since in NEW.values()):
-        return thing
+    if all(since <= version for since in FEATURE_VERSIONS.values()):
+        return struct
     changes: dict[str, object] = {}
-    for name in thing.__struct_fields__:
-        value, inner = getattr(thing, name), f"{place or wire_tag(type(thing))}.{name}"
-        if NEW.get(inner, 1) > number:
+    for name in struct.__struct_fields__:
+        value, field_path = getattr(struct, name), f"{path or wire_tag(type(struct))}.{name}"
+        if FEATURE_VERSIONS.get(field_path, 1) > version:
             changes[name] = UNSET
         elif isinstance(value, Struct) and not isinstance(value, Request | Change):
-            changes[name] = fitted(value, number, inner)
-    return msgspec.structs.replace(thing, **changes)
+            changes[name] = downgrade_to(value, version, field_path)
+    return msgspec.structs.replace(struct, **changes)

@@ -7,11 +7,11 @@ from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.common.settings import Consensus
 from appliance.raft.certified_state import CertifiedState
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, Vote
-from appliance.raft.quorum_certificates import SigningKeys, content_of
+from appliance.raft.quorum_certificates import SigningKeys, encode_vote
 
 
 class ElectionOutcome(enum.Enum):
@@ -29,10 +29,10 @@ class Tally:
         self._membership = membership
         self.granted: dict[NodeName, bytes] = {}
         """The voters' signatures."""
-        self._refused: set[NodeName] = set()
-        self._forgetful: set[NodeName] = set()
+        self._rejected: set[NodeName] = set()
+        self._amnesiac: set[NodeName] = set()
 
-    def record(self, voter: NodeName, granted: bool, signature: bytes = b"", *, forgetful: bool = False) -> None:
+    def record(self, voter: NodeName, granted: bool, signature: bytes = b"", *, amnesiac: bool = False) -> None:
         """Record one reply. A granted vote is final, and replies from non-voters are ignored.
 
         Args:
@@ -40,13 +40,13 @@ class Tally:
         """
         if voter not in self._membership.voters or voter in self.granted:
             return
-        self._refused.discard(voter)
+        self._rejected.discard(voter)
         if not granted:
-            self._refused.add(voter)
+            self._rejected.add(voter)
             return
         self.granted[voter] = signature
-        if forgetful:
-            self._forgetful.add(voter)
+        if amnesiac:
+            self._amnesiac.add(voter)
 
     @property
     def missing(self) -> frozenset[NodeName]:
@@ -61,15 +61,15 @@ class Tally:
         as the amnesiac voters are not a quorum, each committed entry is on one of the others. This lets a cluster of
         two survive the loss of one disk.
         """
-        needed, members = self._membership.quorum, len(self._membership.voters)
-        sound = len(self.granted) - len(self._forgetful)
-        is_enough = sound + min(len(self._forgetful), self._membership.liars) >= needed
-        if is_enough or (len(self.granted) == members and len(self._forgetful) < needed):
+        quorum, num_voters = self._membership.quorum, len(self._membership.voters)
+        intact = len(self.granted) - len(self._amnesiac)
+        has_quorum = intact + min(len(self._amnesiac), self._membership.max_faulty) >= quorum
+        if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):
             return ElectionOutcome.WON
-        return ElectionOutcome.LOST if members - len(self._refused) < needed else ElectionOutcome.PENDING
+        return ElectionOutcome.LOST if num_voters - len(self._rejected) < quorum else ElectionOutcome.PENDING
 
 
-FAVOUR = 0.5
+PRE_VOTE_GRANT_TIMEOUTS = 0.5
 """Election timeouts for which a node grants pre-votes to only one candidate, unless a higher-priority one asks."""
 
 
@@ -95,37 +95,37 @@ class Campaign:
         now: Monotonic,
     ) -> None:
         self.request = request
-        self.ask_again = now
+        self.retry_at = now
         self._keys = keys
-        self._claim = request.claim(node)
-        self._interval = settings.heartbeat_interval_s
+        self._vote = request.to_vote(node)
+        self._retry_interval_s = settings.heartbeat_interval_s
         self._tally = Tally(voters)
-        self._tally.record(node, True, keys.sign(content_of(self._claim)))
+        self._tally.record(node, True, keys.sign(encode_vote(self._vote)))
 
     @property
-    def is_trial(self) -> bool:
+    def is_pre_vote(self) -> bool:
         """Whether this is a pre-vote, which changes no node's term."""
         return self.request.trial
 
-    def ask(self, now: Monotonic) -> list[NodeName]:
+    def next_recipients(self, now: Monotonic) -> list[NodeName]:
         """Return the voters that have not granted their vote, and schedule the next retry with exponential backoff."""
-        self.ask_again = Monotonic(now + self._interval)
-        self._interval *= 2
+        self.retry_at = Monotonic(now + self._retry_interval_s)
+        self._retry_interval_s *= 2
         return sorted(self._tally.missing)
 
-    def take(self, voter: NodeName, reply: RequestVoteReply, *, forgetful: bool) -> None:
+    def on_reply(self, voter: NodeName, reply: RequestVoteReply, *, amnesiac: bool) -> None:
         """Count a reply if it belongs to this campaign. For ``amnesiac``, see ``Tally.record``."""
-        if reply.trial != self.is_trial or (reply.granted and reply.term != self.request.term):
+        if reply.trial != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
             return
-        if reply.granted and not self._keys.has_signed(voter, content_of(self._claim), reply.signature):
+        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature):
             return
-        if reply.granted or reply.term >= self.request.term - self.is_trial:
-            self._tally.record(voter, reply.granted, reply.signature, forgetful=forgetful)
+        if reply.granted or reply.term >= self.request.term - self.is_pre_vote:
+            self._tally.record(voter, reply.granted, reply.signature, amnesiac=amnesiac)
 
     @property
-    def votes(self) -> QuorumCertificate:
+    def qc(self) -> QuorumCertificate:
         """The granted votes. Once the campaign is won, they are its pre-vote QC or election QC."""
-        return QuorumCertificate(self._claim, dict(self._tally.granted))
+        return QuorumCertificate(self._vote, dict(self._tally.granted))
 
     @property
     def outcome(self) -> ElectionOutcome:
@@ -142,52 +142,56 @@ class PreVoteGrant:
         self._node = node
         self._log = log
         self._timeout_s = settings.election_timeout_s
-        self._name: NodeName | None = None
-        self._since = now
-        self._in_vain: Counter[NodeName] = Counter()
+        self._candidate: NodeName | None = None
+        self._granted_at = now
+        self._expired_grants: Counter[NodeName] = Counter()
 
-    def choose(self, name: NodeName, now: Monotonic) -> None:
+    def prefer(self, candidate: NodeName, now: Monotonic) -> None:
         """Make a node the preferred candidate until the grant expires."""
-        is_over = self._is_over(now)
-        if is_over and self._name is not None:
-            self._in_vain[self._name] += 1
-        if is_over or name != self._name:
-            self._since = now
-        self._name = name
+        is_expired = self._is_expired(now)
+        if is_expired and self._candidate is not None:
+            self._expired_grants[self._candidate] += 1
+        if is_expired or candidate != self._candidate:
+            self._granted_at = now
+        self._candidate = candidate
 
-    def _is_over(self, now: Monotonic) -> bool:
-        return now >= self._since + FAVOUR * self._timeout_s
+    def _is_expired(self, now: Monotonic) -> bool:
+        return now >= self._granted_at + PRE_VOTE_GRANT_TIMEOUTS * self._timeout_s
 
-    def elected(self) -> None:
+    def reset(self) -> None:
         """Reset the state, because a leader was elected."""
-        self._name = None
-        self._in_vain.clear()
+        self._candidate = None
+        self._expired_grants.clear()
 
-    def give_up(self) -> None:
+    def withdraw(self) -> None:
         """Drop this node's preference for itself after a lost campaign: perhaps only another node can win."""
-        if self._name == self._node:
-            self._name = None
+        if self._candidate == self._node:
+            self._candidate = None
 
-    def allows(self, name: NodeName, now: Monotonic) -> bool:
+    def allows(self, candidate: NodeName, now: Monotonic) -> bool:
         """Return whether a candidate may get this node's pre-vote. The first to ask gets it, also when it retries.
 
         Another candidate preempts it if it has had fewer expired grants; ties go to the one that has led less often,
         then to the first by name. So the voters converge on one candidate, and a node that keeps requesting pre-votes
         without ever campaigning can't block the others.
         """
-        return self._name in {None, name} or self._is_over(now) or self._rank(name) < self._rank(self._name or "")
+        return (
+            self._candidate in {None, candidate}
+            or self._is_expired(now)
+            or self._rank(candidate) < self._rank(self._candidate or "")
+        )
 
-    def _rank(self, name: NodeName) -> tuple[int, int, NodeName]:
-        return self._in_vain[name], self._log.turns.of(name), name
+    def _rank(self, candidate: NodeName) -> tuple[int, int, NodeName]:
+        return self._expired_grants[candidate], self._log.turns.terms_led(candidate), candidate
 
 
-SPENT = 2
+COOLDOWN_TIMEOUTS = 2
 """Election timeouts for which a node is denied pre-votes after it received a vote or sent a message as the leader.
 
 This keeps a member that collects votes without leading, or leads without progress, from winning the next election too.
 """
 
-LEAP = 1000
+MAX_LEGACY_TERM_JUMP = 1000
 """The largest jump between terms of release 0.1, which have no QC."""
 
 
@@ -206,38 +210,38 @@ class Ballot:
         node: NodeName,
         state: HardState,
         log: Log,
-        evidence: CertifiedState,
-        favourite: PreVoteGrant,
+        certified: CertifiedState,
+        pre_vote_grant: PreVoteGrant,
         settings: Consensus,
     ) -> None:
         self.term, self.voted_for = state.term, state.voted_for
-        self.risen = state.risen
+        self.term_qc = state.risen
         self._node = node
         self._log = log
-        self._evidence = evidence
-        self._voters = evidence.voters
-        self._favourite = favourite
+        self._certified = certified
+        self._voters = certified.voters
+        self._pre_vote_grant = pre_vote_grant
         self._timeout_s = settings.election_timeout_s
-        self._spent: dict[NodeName, Monotonic] = {}
+        self._cooldown_until: dict[NodeName, Monotonic] = {}
 
     # --- term changes -------------------------------------------------------------------------------------------------
 
-    def enter(self, term: Term, risen: QuorumCertificate | None) -> None:
+    def enter_term(self, term: Term, term_qc: QuorumCertificate | None) -> None:
         """Enter a term if it is later, or if it is certified and replaces a term of release 0.1."""
         if term > self.term:
-            self.term, self.voted_for, self.risen = term, None, risen
-        elif risen is not None and self._may_return_to(term):
+            self.term, self.voted_for, self.term_qc = term, None, term_qc
+        elif term_qc is not None and self._may_return_to(term):
             # This node may have voted in that term before, so its vote there counts as cast.
-            self.term, self.voted_for, self.risen = term, self._node, risen
+            self.term, self.voted_for, self.term_qc = term, self._node, term_qc
 
-    def rise(self, proof: QuorumCertificate) -> bool:
+    def enter_certified_term(self, qc: QuorumCertificate) -> bool:
         """Enter the term of a valid pre-vote QC or election QC, and return whether the term changed."""
-        claim = proof.claim
-        is_news = claim.term > self.term or self._may_return_to(claim.term)
-        valid = self._voters.check(proof) if is_news and claim.kind in {"trial", "vote"} else None
-        if valid is not None:
-            self.enter(claim.term, valid)
-        return valid is not None
+        vote = qc.claim
+        may_enter = vote.term > self.term or self._may_return_to(vote.term)
+        verified = self._voters.verify(qc) if may_enter and vote.kind in {"trial", "vote"} else None
+        if verified is not None:
+            self.enter_term(vote.term, verified)
+        return verified is not None
 
     def _may_return_to(self, term: Term) -> bool:
         """Return whether an earlier certified term may replace this node's term of release 0.1.
@@ -245,25 +249,25 @@ class Ballot:
         The other nodes can't jump to that term, because certified terms increase one at a time. Leaving it is safe if
         this node has signed no vote in it, and holds no entry of a term in between.
         """
-        has_signed_nothing = self._is_unproven and self.voted_for in {None, self._node}
+        has_signed_nothing = self._is_legacy_term and self.voted_for in {None, self._node}
         return has_signed_nothing and self._log.last_term <= term < self.term
 
-    def catch_up(self, term: Term) -> bool:
+    def catch_up_legacy_term(self, term: Term) -> bool:
         """Move towards a voter's later term if this node's own is uncertified, and return whether the term changed."""
-        if not self._is_unproven or term <= self.term:
+        if not self._is_legacy_term or term <= self.term:
             return False
-        self.enter(min(term, self.term + LEAP), None)
+        self.enter_term(min(term, self.term + MAX_LEGACY_TERM_JUMP), None)
         return True
 
     @property
-    def _is_unproven(self) -> bool:
+    def _is_legacy_term(self) -> bool:
         """Whether this node entered its term under release 0.1, which had no signatures."""
-        return self.risen is None and self.term > 0
+        return self.term_qc is None and self.term > 0
 
     # --- vote requests ------------------------------------------------------------------------------------------------
 
     @property
-    def has_vote(self) -> bool:
+    def is_voter(self) -> bool:
         """Whether this node may vote and campaign."""
         voters = self._voters.latest
         # If a quorum needs every voter, the other voter holds every committed entry.
@@ -275,67 +279,75 @@ class Ballot:
 
         A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
-        log, changes = self._log, self._voters.roll.changes
-        if log.commit > 0 or self._evidence.proof is not None or self._node in log.membership_at(0).voters:
+        log, changes = self._log, self._voters.history.changes
+        if log.commit > 0 or self._certified.prepared_qc is not None or self._node in log.membership_at(0).voters:
             return False
-        return not (changes and log.leads_to(changes[-1].proof.claim.mark))
+        return not (changes and log.matches(changes[-1].proof.claim.mark))
 
-    def grants(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+    def try_grant(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
         """Decide on a vote or pre-vote request, and record a grant. Call it only while no leader's lease holds."""
-        both_vote = self.has_vote and candidate in self._voters.latest.voters
-        if not both_vote or not self._is_fit(request):
+        both_are_voters = self.is_voter and candidate in self._voters.latest.voters
+        if not both_are_voters or not self._is_up_to_date(request):
             return False
-        return self._lets_stand(candidate, request, now) if request.trial else self._votes_for(candidate, request, now)
+        return (
+            self._try_grant_pre_vote(candidate, request, now)
+            if request.trial
+            else self._try_grant_vote(candidate, request, now)
+        )
 
-    def _lets_stand(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
-        granted = self._may_stand_in(request) and now >= self._spent.get(candidate, now)
-        granted = granted and self._favourite.allows(candidate, now)
+    def _try_grant_pre_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+        granted = self._allows_pre_vote_term(request) and now >= self._cooldown_until.get(candidate, now)
+        granted = granted and self._pre_vote_grant.allows(candidate, now)
         if granted:
-            self._favourite.choose(candidate, now)
+            self._pre_vote_grant.prefer(candidate, now)
         return granted
 
-    def _votes_for(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
+    def _try_grant_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
         granted = request.term == self.term and self.voted_for in {None, candidate}
-        granted = granted and self._has_won_trial(candidate, request)
+        granted = granted and self._has_won_pre_vote(candidate, request)
         if granted:
             self.voted_for = candidate
-            self.risen = self.risen or request.risen  # a term with a signed vote is never given up
-            self.spend(candidate, now)
+            self.term_qc = self.term_qc or request.risen  # a term with a signed vote is never given up
+            self.start_cooldown(candidate, now)
         return granted
 
-    def spend(self, node: NodeName, now: Monotonic) -> None:
+    def start_cooldown(self, node: NodeName, now: Monotonic) -> None:
         """Deny pre-votes to a node for a while, because it received a vote or sent a message as the leader."""
-        self._spent[node] = Monotonic(now + SPENT * self._timeout_s)
+        self._cooldown_until[node] = Monotonic(now + COOLDOWN_TIMEOUTS * self._timeout_s)
 
-    def _may_stand_in(self, request: RequestVote) -> bool:
+    def _allows_pre_vote_term(self, request: RequestVote) -> bool:
         """Return whether this node grants pre-votes for the request's term.
 
         A candidate with a certified term can't jump to a term of release 0.1, so it may approach it one term at a time.
         """
-        climbs = self._is_unproven and request.risen is not None and self._log.last_term < request.term <= self.term
-        return climbs or self._is_next(request.term)
+        is_catching_up = (
+            self._is_legacy_term and request.risen is not None and self._log.last_term < request.term <= self.term
+        )
+        return is_catching_up or self._is_next_term(request.term)
 
-    def _is_next(self, term: Term) -> bool:
+    def _is_next_term(self, term: Term) -> bool:
         """Return whether a term may directly follow this node's. Certified terms increase one at a time."""
-        return term == self.term + 1 or (self._is_unproven and self.term < term <= self.term + LEAP)
+        return term == self.term + 1 or (self._is_legacy_term and self.term < term <= self.term + MAX_LEGACY_TERM_JUMP)
 
-    def _is_fit(self, request: RequestVote) -> bool:
+    def _is_up_to_date(self, request: RequestVote) -> bool:
         """Return whether the candidate's prepared point equals this node's, or is later and has a valid QC.
 
         This replaces Raft's comparison of logs (paper, 5.4.1), because a Byzantine node can claim any log.
         """
-        mine, voters = self._evidence.mark, self._voters.latest
-        if request.members != voters.key and (voters.guarded or mine != BEGINNING):
+        own_point, voters = self._certified.prepared_point, self._voters.latest
+        if request.members != voters.key and (voters.guarded or own_point != GENESIS):
             return False
         if request.proof is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
-            is_later = self._log.is_up_to_date((request.last_term, request.last_index))
-            return mine == request.mark == BEGINNING and is_later
-        if request.mark == mine:
+            is_up_to_date = self._log.is_up_to_date((request.last_term, request.last_index))
+            return own_point == request.mark == GENESIS and is_up_to_date
+        if request.mark == own_point:
             return True
-        claim = request.proof.claim
-        is_shown = claim.mark == request.mark and claim.kind in {"held", "sure"}
-        return request.mark.end > mine.end and is_shown and self._voters.check(request.proof) is not None
+        vote = request.proof.claim
+        qc_matches = vote.mark == request.mark and vote.kind in {"held", "sure"}
+        return (
+            request.mark.entry_id > own_point.entry_id and qc_matches and self._voters.verify(request.proof) is not None
+        )
 
-    def _has_won_trial(self, candidate: NodeName, request: RequestVote) -> bool:
-        trial, risen = Vote("trial", request.members, request.mark, request.term, candidate), request.risen
-        return risen is not None and risen.claim == trial and self._voters.check(risen) is not None
+    def _has_won_pre_vote(self, candidate: NodeName, request: RequestVote) -> bool:
+        pre_vote, term_qc = Vote("trial", request.members, request.mark, request.term, candidate), request.risen
+        return term_qc is not None and term_qc.claim == pre_vote and self._voters.verify(term_qc) is not None

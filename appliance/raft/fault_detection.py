@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
 
 from appliance.common.ids import NodeName
-from appliance.raft.messages import NOTHING, End, Index, Ping, QuorumCertificate, Vote
+from appliance.raft.messages import NULL_ENTRY_ID, EntryId, Index, Ping, QuorumCertificate, Vote
 from appliance.raft.quorum_certificates import Voters
 
-REMEMBERED = 100
+MAX_TRACKED_QCS = 100
 """The number of recent QCs to keep. Where two histories fork, each side has a QC for the same slot."""
 
 
@@ -36,40 +36,42 @@ class EquivocationDetector:
 
     def __init__(self, voters: Voters) -> None:
         self._voters = voters
-        self._known: OrderedDict[tuple[int, ...], QuorumCertificate] = OrderedDict()
-        self.found: list[Equivocation] = []
+        self._qcs_by_slot: OrderedDict[tuple[int, ...], QuorumCertificate] = OrderedDict()
+        self.detected: list[Equivocation] = []
 
-    def look(self, proof: QuorumCertificate) -> None:
+    def check(self, qc: QuorumCertificate) -> None:
         """Compare a QC with the recorded one for the same slot. Verify its signatures only if they conflict."""
-        place = _place(proof.claim)
-        known = None if place is None else self._known.get(place)
-        if place is None or known is None or _said(known.claim) == _said(proof.claim):
+        slot = _slot(qc.claim)
+        recorded = None if slot is None else self._qcs_by_slot.get(slot)
+        if slot is None or recorded is None or _signed_value(recorded.claim) == _signed_value(qc.claim):
             return
-        if len(self.found) < REMEMBERED and (valid := self._voters.check(proof)) is not None:
-            del self._known[place]  # report each slot once
-            self.found.append(Equivocation(known, valid, known.signatures.keys() & valid.signatures.keys()))
+        if len(self.detected) < MAX_TRACKED_QCS and (verified := self._voters.verify(qc)) is not None:
+            del self._qcs_by_slot[slot]  # report each slot once
+            self.detected.append(
+                Equivocation(recorded, verified, recorded.signatures.keys() & verified.signatures.keys())
+            )
 
-    def remember(self, valid: QuorumCertificate) -> None:
+    def record(self, verified: QuorumCertificate) -> None:
         """Record a verified QC."""
-        place = _place(valid.claim)
-        if place is not None:
-            self._known.setdefault(place, valid)
-            if len(self._known) > REMEMBERED:
-                self._known.popitem(last=False)
+        slot = _slot(verified.claim)
+        if slot is not None:
+            self._qcs_by_slot.setdefault(slot, verified)
+            if len(self._qcs_by_slot) > MAX_TRACKED_QCS:
+                self._qcs_by_slot.popitem(last=False)
 
 
-def _place(claim: Vote) -> tuple[int, ...] | None:
+def _slot(vote: Vote) -> tuple[int, ...] | None:
     """Return the slot in which a correct node signs only one value; None for a pre-vote, where it may sign several."""
-    match claim.kind:
+    match vote.kind:
         case "vote":
-            return (claim.term,)
+            return (vote.term,)
         case "held" | "sure":
-            return claim.mark.end
+            return vote.mark.entry_id
     return None
 
 
-def _said(claim: Vote) -> object:
-    return claim.node if claim.kind == "vote" else claim.mark.chain
+def _signed_value(vote: Vote) -> object:
+    return vote.node if vote.kind == "vote" else vote.mark.chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,50 +79,55 @@ class LostEntries:
     """An amnesia fault: a node's prepared point fell from ``previous_index`` to ``current_index``."""
 
     node: NodeName
-    held: Index
-    end: Index
+    previous_index: Index
+    current_index: Index
 
 
 class AmnesiaDetector:
     """Tracks each member's highest prepared point, from the commit QCs that it signed and from its own reports."""
 
-    def __init__(self, signed: Mapping[NodeName, End]) -> None:
-        self.signed = dict(signed)
-        self._starts: dict[NodeName, bytes] = {}
-        self._doubted: dict[NodeName, tuple[End, End]] = {}
+    def __init__(self, high_water_marks: Mapping[NodeName, EntryId]) -> None:
+        self.high_water_marks = dict(high_water_marks)
+        self._incarnations: dict[NodeName, bytes] = {}
+        self._suspects: dict[NodeName, tuple[EntryId, EntryId]] = {}
 
-    def learn(self, proof: QuorumCertificate) -> None:
+    def record_qc(self, qc: QuorumCertificate) -> None:
         """Record the signers of a commit QC."""
-        if proof.claim.kind == "sure":
-            self._remember(proof.signatures, proof.claim.mark.end)
+        if qc.claim.kind == "sure":
+            self._advance(qc.signatures, qc.claim.mark.entry_id)
 
-    def _remember(self, nodes: Iterable[NodeName], end: End) -> None:
+    def _advance(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
         # Copy on write: the dictionary in a ``HardState`` that is being persisted must not change.
-        self.signed = {**self.signed, **{node: end for node in nodes if self.is_sound(node, end)}}
+        self.high_water_marks = {
+            **self.high_water_marks,
+            **{node: prepared for node in nodes if self.is_intact(node, prepared)},
+        }
 
-    def is_sound(self, node: NodeName, proven: End) -> bool:
+    def is_intact(self, node: NodeName, prepared: EntryId) -> bool:
         """Return whether a node that reports this prepared point can still have everything that it signed."""
-        return proven >= self.signed.get(node, NOTHING)
+        return prepared >= self.high_water_marks.get(node, NULL_ENTRY_ID)
 
-    def hear(self, node: NodeName, sign: Ping) -> None:
+    def on_ping(self, node: NodeName, ping: Ping) -> None:
         """Handle a ping. After a restart, a node must report at least the highest point recorded for it."""
-        if not self.is_sound(node, sign.proven) and sign.start != self._starts.get(node):
-            self._doubted[node] = self.signed[node], sign.proven
-        self._starts[node] = sign.start
-        self.note(node, sign.proven)
+        if not self.is_intact(node, ping.proven) and ping.start != self._incarnations.get(node):
+            self._suspects[node] = self.high_water_marks[node], ping.proven
+        self._incarnations[node] = ping.start
+        self.record_prepared(node, ping.proven)
 
-    def note(self, node: NodeName, proven: End) -> None:
+    def record_prepared(self, node: NodeName, prepared: EntryId) -> None:
         """Record the prepared point that a node reports, and clear its fault if it has caught up."""
-        if node in self._doubted and proven >= self._doubted[node][0]:
-            del self._doubted[node]
-        self._remember([node], proven)
+        if node in self._suspects and prepared >= self._suspects[node][0]:
+            del self._suspects[node]
+        self._advance([node], prepared)
 
     @property
-    def losses(self) -> list[LostEntries]:
+    def faults(self) -> list[LostEntries]:
         """The nodes that have lost log entries and have not caught up again."""
-        return [LostEntries(node, held[1], end[1]) for node, (held, end) in sorted(self._doubted.items())]
+        return [
+            LostEntries(node, previous[1], current[1]) for node, (previous, current) in sorted(self._suspects.items())
+        ]
 
-    def keep_only(self, members: Collection[NodeName]) -> None:
+    def retain(self, members: Collection[NodeName]) -> None:
         """Forget removed nodes, because a node that is added again starts with an empty log."""
-        self.signed = {node: end for node, end in self.signed.items() if node in members}
-        self._doubted = {node: ends for node, ends in self._doubted.items() if node in members}
+        self.high_water_marks = {node: prepared for node, prepared in self.high_water_marks.items() if node in members}
+        self._suspects = {node: entry_ids for node, entry_ids in self._suspects.items() if node in members}

@@ -4,7 +4,7 @@ from msgspec import field
 
 from appliance.common.ids import NodeName, Term
 from appliance.raft.membership import Membership
-from appliance.raft.messages import CertifiedConfigChange, End, Entry, Index, QuorumCertificate, Record
+from appliance.raft.messages import CertifiedConfigChange, Entry, EntryId, Index, QuorumCertificate, Record
 
 
 class VoterHistory(Record, frozen=True):
@@ -37,4 +37,4 @@ class HardState(Record, frozen=True):
     proof: QuorumCertificate | None = None
     entries: tuple[Entry, ...] = ()
     roll: VoterHistory | None = None
-    signed: dict[NodeName, End] = field(default_factory=dict)
+    signed: dict[NodeName, EntryId] = field(default_factory=dict)

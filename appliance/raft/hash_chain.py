@@ -5,40 +5,40 @@ from collections.abc import Iterable
 
 import msgspec
 
-from appliance.raft.messages import NOTHING, End, Entry, Hash, LogPoint
+from appliance.raft.messages import NULL_ENTRY_ID, Entry, EntryId, Hash, LogPoint
 
 _encoder = msgspec.msgpack.Encoder()
 
 
-def unchained(end: End) -> LogPoint:
+def unchained_point(entry_id: EntryId) -> LogPoint:
     """Return the point of an entry of release 0.1, or of the empty log. Its hash covers only the term and index.
 
     Nodes of that release retained different parts of their logs, so they can't all compute a hash of the whole log.
     """
-    return LogPoint(*end, hashlib.sha256(_encoder.encode(end)).digest())
+    return LogPoint(*entry_id, hashlib.sha256(_encoder.encode(entry_id)).digest())
 
 
-BEGINNING = unchained(NOTHING)
+GENESIS = unchained_point(NULL_ENTRY_ID)
 
 
-def is_unchained(mark: LogPoint) -> bool:
+def is_unchained(point: LogPoint) -> bool:
     """Return whether a point's hash does not cover the entries up to it."""
-    return mark == unchained(mark.end)
+    return point == unchained_point(point.entry_id)
 
 
-def following(mark: LogPoint, entry: Entry) -> LogPoint:
+def next_point(point: LogPoint, entry: Entry) -> LogPoint:
     """Return the point of the entry that follows a point. The first ``leads`` entry starts the chain."""
-    if entry.kind != "leads" and is_unchained(mark):
-        return unchained((entry.term, entry.index))
-    return LogPoint(entry.term, entry.index, along(mark.chain, [digest_of(entry)]))
+    if entry.kind != "leads" and is_unchained(point):
+        return unchained_point((entry.term, entry.index))
+    return LogPoint(entry.term, entry.index, extend_chain(point.chain, [hash_entry(entry)]))
 
 
-def digest_of(entry: Entry) -> Hash:
+def hash_entry(entry: Entry) -> Hash:
     """Return the hash of a single entry."""
     return hashlib.sha256(_encoder.encode(entry)).digest()
 
 
-def along(chain: Hash, digests: Iterable[Hash]) -> Hash:
+def extend_chain(chain: Hash, digests: Iterable[Hash]) -> Hash:
     """Return the chain hash after appending the entries with these hashes."""
     for digest in digests:
         chain = hashlib.sha256(chain + digest).digest()

@@ -15,16 +15,16 @@ from msgspec import Meta, field
 
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
-from appliance.common.quorum import liars_borne, quorum
-from appliance.raft.messages import ENTRY_LIMIT, Entry, Hash, Record
+from appliance.common.quorum import max_byzantine, quorum
+from appliance.raft.messages import MAX_ENTRY_BYTES, Entry, Hash, Record
 
-Place = Annotated[str, Meta(max_length=300)]
+Address = Annotated[str, Meta(max_length=300)]
 """A node's network address. It is opaque to this package."""
 
 
-_ZLIB = b"\x78"
+_ZLIB_MAGIC = b"\x78"
 """The first byte of a zlib stream (RFC 1950), and of no msgpack membership. Release 0.1 compressed large ones."""
-_UNPACKED_LIMIT = 64 * 1024
+_MAX_DECOMPRESSED_BYTES = 64 * 1024
 
 
 class Membership(Record, frozen=True):
@@ -36,26 +36,26 @@ class Membership(Record, frozen=True):
         guarded: BFT mode. The cluster tolerates Byzantine nodes, which needs larger quorums. Release 0.1 lacked it.
     """
 
-    voters: dict[NodeName, Place]
-    learners: dict[NodeName, Place] = field(default_factory=dict)
+    voters: dict[NodeName, Address]
+    learners: dict[NodeName, Address] = field(default_factory=dict)
     guarded: bool = False
 
     @property
-    def liars(self) -> int:
+    def max_faulty(self) -> int:
         """The number of Byzantine voters tolerated, f."""
-        return liars_borne(len(self.voters)) if self.guarded else 0
+        return max_byzantine(len(self.voters)) if self.guarded else 0
 
     @property
     def quorum(self) -> int:
         """The number of voters in a quorum."""
-        return quorum(len(self.voters), self.liars)
+        return quorum(len(self.voters), self.max_faulty)
 
     def quorum_for(self, latest: "Membership") -> int:
         """Return the quorum of these voters for an entry at which the log's membership is ``latest``.
 
         The entry that enables BFT mode and all later ones need a BFT quorum, whichever voters certify them.
         """
-        return quorum(len(self.voters), liars_borne(len(self.voters)) if latest.guarded else 0)
+        return quorum(len(self.voters), max_byzantine(len(self.voters)) if latest.guarded else 0)
 
     @property
     def key(self) -> Hash:
@@ -67,19 +67,19 @@ class Membership(Record, frozen=True):
         """All voters and learners."""
         return frozenset(self.voters) | frozenset(self.learners)
 
-    def place(self, node: NodeName) -> Place:
+    def address(self, node: NodeName) -> Address:
         """Return a node's address. Raises KeyError if it is not a member."""
         return self.voters[node] if node in self.voters else self.learners[node]
 
-    def with_learner(self, node: NodeName, place: Place) -> "Membership":
+    def with_learner(self, node: NodeName, address: Address) -> "Membership":
         """Return a copy with one more learner. Raises OperatorError if it is a member already, or does not fit."""
         if node in self.names:
             raise OperatorError(f"{node} is already a member of the cluster")
-        return check_size(Membership(self.voters, {**self.learners, node: place}, self.guarded))
+        return check_size(Membership(self.voters, {**self.learners, node: address}, self.guarded))
 
-    def promoted(self, learner: NodeName) -> "Membership":
+    def with_promoted(self, learner: NodeName) -> "Membership":
         """Return a copy in which this learner is a voter."""
-        learners = {node: place for node, place in self.learners.items() if node != learner}
+        learners = {node: address for node, address in self.learners.items() if node != learner}
         return Membership({**self.voters, learner: self.learners[learner]}, learners, self.guarded)
 
     def without(self, node: NodeName) -> "Membership":
@@ -89,17 +89,17 @@ class Membership(Record, frozen=True):
         if set(self.voters) == {node}:
             raise OperatorError(f"{node} is the last voter; a cluster needs at least one")
         voters, learners = (
-            {name: place for name, place in nodes.items() if name != node} for nodes in (self.voters, self.learners)
+            {name: address for name, address in nodes.items() if name != node} for nodes in (self.voters, self.learners)
         )
         return Membership(voters, learners, self.guarded)
 
-    def against_liars(self) -> "Membership":
+    def with_bft(self) -> "Membership":
         """Return a copy in BFT mode. Raises OperatorError if that is already enabled."""
         if self.guarded:
             raise OperatorError("Byzantine fault tolerance is already enabled, as far as the cluster's size allows")
         return Membership(self.voters, self.learners, True)
 
-    def may_become(self, other: "Membership") -> bool:
+    def can_transition_to(self, other: "Membership") -> bool:
         """Return whether another voter set is at most one change away (thesis, 4.1), and does not disable BFT mode."""
         changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded)
         return changes <= 1 and other.guarded >= self.guarded
@@ -109,19 +109,19 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 _decoder = msgspec.msgpack.Decoder(Membership)
 
 
-def of(names: Iterable[NodeName], *, guarded: bool = True) -> Membership:
+def make_membership(names: Iterable[NodeName], *, bft_mode: bool = True) -> Membership:
     """Return a membership of voters whose addresses are their names."""
-    return Membership({name: name for name in sorted(names)}, {}, guarded)
+    return Membership({name: name for name in sorted(names)}, {}, bft_mode)
 
 
-def alternatives(first: Membership, node: NodeName, place: Place) -> list[Membership]:
+def bootstrap_alternatives(configured: Membership, node: NodeName, address: Address) -> list[Membership]:
     """Return the voter sets that a running cluster may have, given a joining node's configuration.
 
     They are with and without the joining node, and with and without BFT mode. The node's first QC decides.
     """
-    others = {name: each for name, each in first.voters.items() if name != node}
-    known = [{**others, node: place}, others]
-    return [Membership(voters, {}, guarded) for voters in known if voters for guarded in (True, False)]
+    others = {name: peer_address for name, peer_address in configured.voters.items() if name != node}
+    voter_sets = [{**others, node: address}, others]
+    return [Membership(voters, {}, bft_mode) for voters in voter_sets if voters for bft_mode in (True, False)]
 
 
 def encode_membership(membership: Membership) -> bytes:
@@ -132,34 +132,34 @@ def encode_membership(membership: Membership) -> bytes:
 def check_size(membership: Membership) -> Membership:
     """Return the membership if it fits in an entry and every node can decode it. Raises OperatorError otherwise."""
     size = len(encode_membership(membership))
-    if size > ENTRY_LIMIT:
+    if size > MAX_ENTRY_BYTES:
         raise OperatorError(
             f"the names and addresses of {len(membership.names)} members need {size} bytes, and the limit is "
-            f"{ENTRY_LIMIT}: the cluster is full"
+            f"{MAX_ENTRY_BYTES}: the cluster is full"
         )
     try:
-        return membership_of(Entry(1, 1, "members", encode_membership(membership)))
+        return decode_membership(Entry(1, 1, "members", encode_membership(membership)))
     except RemoteError:
         raise OperatorError(
             "a member's name must be a lowercase DNS name of at most 63 characters, and its address at most 300"
         ) from None
 
 
-def membership_of(entry: Entry) -> Membership:
+def decode_membership(entry: Entry) -> Membership:
     """Decode an entry of kind ``members``. Raises RemoteError if it is malformed."""
     try:
-        membership = _decoder.decode(_unpacked(entry.data))
+        membership = _decoder.decode(_decompress(entry.data))
     except (zlib.error, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise RemoteError("a malformed membership entry") from None
     return check_membership(membership)
 
 
-def _unpacked(data: bytes) -> bytes:
-    if not data.startswith(_ZLIB):
+def _decompress(data: bytes) -> bytes:
+    if not data.startswith(_ZLIB_MAGIC):
         return data
-    opener = zlib.decompressobj()
-    content = opener.decompress(data, _UNPACKED_LIMIT)
-    if not opener.eof or opener.unused_data:
+    decompressor = zlib.decompressobj()
+    content = decompressor.decompress(data, _MAX_DECOMPRESSED_BYTES)
+    if not decompressor.eof or decompressor.unused_data:
         raise zlib.error("the stream is truncated, has trailing data, or exceeds the size limit")
     return content
 

@@ -8,9 +8,9 @@ import msgspec
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import along, following
+from appliance.raft.hash_chain import extend_chain, next_point
 from appliance.raft.log import Log
-from appliance.raft.membership import Membership, membership_of
+from appliance.raft.membership import Membership, decode_membership
 from appliance.raft.messages import CertifiedConfigChange, Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
 
 _encoder = msgspec.msgpack.Encoder()
@@ -22,25 +22,25 @@ class SigningKeys(Protocol):
     def sign(self, content: bytes) -> Signature:
         """Sign as this node."""
 
-    def has_signed(self, node: NodeName, content: bytes, signature: Signature) -> bool:
+    def verify(self, node: NodeName, content: bytes, signature: Signature) -> bool:
         """Return whether a signature over the content is valid for that node."""
 
 
-def content_of(claim: Vote) -> bytes:
+def encode_vote(vote: Vote) -> bytes:
     """Return the bytes to sign for a vote. The signer prepends its domain label and the cluster's name."""
-    return _encoder.encode(claim)
+    return _encoder.encode(vote)
 
 
-def checked(
-    proof: QuorumCertificate, voters: Collection[NodeName], needed: int, keys: SigningKeys
+def verify_qc(
+    qc: QuorumCertificate, voters: Collection[NodeName], quorum: int, keys: SigningKeys
 ) -> QuorumCertificate | None:
     """Return a QC with only its valid signatures, or None if fewer than ``quorum`` of these voters have signed."""
-    found = {name: signature for name, signature in proof.signatures.items() if name in voters}
-    if len(found) < needed:
+    signatures = {name: signature for name, signature in qc.signatures.items() if name in voters}
+    if len(signatures) < quorum:
         return None
-    content = content_of(proof.claim)
-    valid = {name: signature for name, signature in found.items() if keys.has_signed(name, content, signature)}
-    return QuorumCertificate(proof.claim, valid) if len(valid) >= needed else None
+    content = encode_vote(qc.claim)
+    verified = {name: signature for name, signature in signatures.items() if keys.verify(name, content, signature)}
+    return QuorumCertificate(qc.claim, verified) if len(verified) >= quorum else None
 
 
 class Voters:
@@ -51,30 +51,30 @@ class Voters:
             first valid QC decides.
     """
 
-    def __init__(self, roll: VoterHistory, keys: SigningKeys, others: Iterable[Membership] = ()) -> None:
+    def __init__(self, history: VoterHistory, keys: SigningKeys, alternatives: Iterable[Membership] = ()) -> None:
         self._keys = keys
-        self._others = tuple(others)
-        self.roll = roll
-        self._members = [roll.first, *(membership_of(change.entry) for change in roll.changes)][-2:]
+        self._alternatives = tuple(alternatives)
+        self.history = history
+        self._last_two = [history.first, *(decode_membership(change.entry) for change in history.changes)][-2:]
 
     @property
     def latest(self) -> Membership:
         """The latest committed voter set, which is the current one."""
-        return self._members[-1]
+        return self._last_two[-1]
 
     @property
     def latest_index(self) -> Index:
         """The log index of the latest voter change; 0 if there is none."""
-        return self.roll.changes[-1].entry.index if self.roll.changes else 0
+        return self.history.changes[-1].entry.index if self.history.changes else 0
 
     def changes_after(self, index: Index) -> list[CertifiedConfigChange]:
         """Return the voter changes after an index."""
-        return [change for change in self.roll.changes if change.entry.index > index]
+        return [change for change in self.history.changes if change.entry.index > index]
 
     def changes_since(self, key: Hash) -> list[CertifiedConfigChange]:
         """Return the voter changes after the voter set with this key; none if the key is unknown."""
-        keys = [self.roll.first.key, *(membership_of(change.entry).key for change in self.roll.changes)]
-        return list(self.roll.changes[len(keys) - 1 - keys[::-1].index(key) :]) if key in keys else []
+        keys = [self.history.first.key, *(decode_membership(change.entry).key for change in self.history.changes)]
+        return list(self.history.changes[len(keys) - 1 - keys[::-1].index(key) :]) if key in keys else []
 
     def find(self, key: Hash) -> Membership | None:
         """Return the voter set with this key if its signatures count; otherwise None.
@@ -82,54 +82,61 @@ class Voters:
         The last two committed sets count, because a node may sign before it knows that the newer one is committed.
         """
         # A node of release 0.1 may have been down during membership changes, and those have no QCs.
-        is_old = not self.latest.guarded and not self.roll.changes
-        return next((each for each in reversed(self._members) if each.key == key), self.latest if is_old else None)
+        is_legacy = not self.latest.guarded and not self.history.changes
+        return next(
+            (membership for membership in reversed(self._last_two) if membership.key == key),
+            self.latest if is_legacy else None,
+        )
 
-    def excludes(self, key: Hash) -> bool:
+    def is_mismatch(self, key: Hash) -> bool:
         """Return whether this new node was configured with other voters, and so can't verify QCs under this key."""
-        return bool(self._others) and all(each.key != key for each in (self.latest, *self._others))
+        return bool(self._alternatives) and all(
+            membership.key != key for membership in (self.latest, *self._alternatives)
+        )
 
-    def check(self, proof: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
+    def verify(self, qc: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
         """Return a QC with only its valid signatures, or None if this node can't verify that a quorum has signed.
 
         For ``latest``, see ``Membership.quorum_for``.
         """
-        voters = self.find(proof.claim.members)
+        voters = self.find(qc.claim.members)
         if voters is not None:
-            return checked(proof, voters.voters, voters.quorum_for(latest or voters), self._keys)
-        for voters in self._others:
-            if voters.key == proof.claim.members:
-                valid = checked(proof, voters.voters, voters.quorum, self._keys)
-                if valid is not None:
-                    self.begin_with(voters)
-                return valid
+            return verify_qc(qc, voters.voters, voters.quorum_for(latest or voters), self._keys)
+        for voters in self._alternatives:
+            if voters.key == qc.claim.members:
+                verified = verify_qc(qc, voters.voters, voters.quorum, self._keys)
+                if verified is not None:
+                    self.reset_to(voters)
+                return verified
         return None
 
-    def begin_with(self, first: Membership) -> None:
+    def reset_to(self, first: Membership) -> None:
         """Restart the history from another initial voter set."""
-        self.roll, self._members, self._others = VoterHistory(first), [first], ()
+        self.history, self._last_two, self._alternatives = VoterHistory(first), [first], ()
 
     def add(self, change: CertifiedConfigChange) -> None:
         """Append a change that is known to be committed."""
-        self.roll, self._others = VoterHistory(self.roll.first, (*self.roll.changes, change)), ()
-        self._members = [self.latest, membership_of(change.entry)]
+        self.history, self._alternatives = VoterHistory(self.history.first, (*self.history.changes, change)), ()
+        self._last_two = [self.latest, decode_membership(change.entry)]
 
-    def learn(self, change: CertifiedConfigChange) -> None:
+    def verify_and_add(self, change: CertifiedConfigChange) -> None:
         """Verify and append a change from a peer. Raises RemoteError if no correct quorum could have committed it."""
         if change.entry.kind != "members":
             raise RemoteError("a membership change whose entry is of another kind")
-        new = membership_of(change.entry)
-        if change.entry.index <= self.latest_index or self.check(change.proof, new) is None:
+        new = decode_membership(change.entry)
+        if change.entry.index <= self.latest_index or self.verify(change.proof, new) is None:
             return
-        claim, at = change.proof.claim, following(change.before, change.entry)
-        is_whole = claim.mark.index == at.index + len(change.then) and claim.mark.chain == along(at.chain, change.then)
-        if claim.kind != "sure" or not is_whole:
+        vote, point = change.proof.claim, next_point(change.before, change.entry)
+        chain_matches = vote.mark.index == point.index + len(change.then) and vote.mark.chain == extend_chain(
+            point.chain, change.then
+        )
+        if vote.kind != "sure" or not chain_matches:
             raise RemoteError("a membership change that does not match its certificate")
-        if self.latest.may_become(new):
+        if self.latest.can_transition_to(new):
             self.add(change)
-        elif claim.members == self.latest.key:
+        elif vote.members == self.latest.key:
             raise RemoteError("a membership change of more than one step")
-        elif all(each.key != claim.members for each in self._members):
+        elif all(membership.key != vote.members for membership in self._last_two):
             self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
 
 
@@ -143,8 +150,8 @@ class VoteCollector:
     """
 
     def __init__(self, *, node: NodeName, term: Term, log: Log, voters: Voters, keys: SigningKeys) -> None:
-        self.wanted: Index = 0
-        self.proofs: dict[str, QuorumCertificate] = {}
+        self.target_index: Index = 0
+        self.qcs: dict[str, QuorumCertificate] = {}
         self._node = node
         self._term = term
         self._log = log
@@ -153,48 +160,50 @@ class VoteCollector:
         self._signatures: dict[Vote, dict[NodeName, Signature]] = {}
 
     @property
-    def mark(self) -> LogPoint:
+    def target_point(self) -> LogPoint:
         """The log point at ``target_index``."""
-        mark = self._log.mark_at(self.wanted)
-        assert mark is not None  # noqa: S101 - it is uncommitted or only just committed, so not compacted
-        return mark
+        point = self._log.point_at(self.target_index)
+        assert point is not None  # noqa: S101 - it is uncommitted or only just committed, so not compacted
+        return point
 
-    def want_more(self) -> bool:
+    def advance_target(self) -> bool:
         """Move the target to the end of the log once the current one is prepared. Return whether it moved."""
-        held = self.proofs.get("held")
-        waits = self.wanted > (0 if held is None else held.claim.mark.index)
-        if waits or self.wanted == self._log.last_index:
+        prepare_qc = self.qcs.get("held")
+        is_pending = self.target_index > (0 if prepare_qc is None else prepare_qc.claim.mark.index)
+        if is_pending or self.target_index == self._log.last_index:
             return False
-        self.wanted = self._log.last_index
+        self.target_index = self._log.last_index
         return True
 
-    def take(self, name: NodeName, claim: Vote, signature: Signature) -> QuorumCertificate | None:
+    def add_vote(self, name: NodeName, vote: Vote, signature: Signature) -> QuorumCertificate | None:
         """Add a vote. Return a QC if its point is later than the last QC's and a quorum has signed it.
 
         Only entries of this term count (paper, figure 8). Raises RemoteError if the signature is invalid.
         """
-        log, mark, known = self._log, claim.mark, self.proofs.get(claim.kind)
-        upto = log.commit if known is None else known.claim.mark.index
-        if mark.term != self._term or mark.index <= upto or not log.leads_to(mark):
+        log, point, last_qc = self._log, vote.mark, self.qcs.get(vote.kind)
+        certified_index = log.commit if last_qc is None else last_qc.claim.mark.index
+        if point.term != self._term or point.index <= certified_index or not log.matches(point):
             return None
-        voters = self._voters.find(claim.members)
-        is_whole = claim.kind in {"held", "sure"} and claim.term == 0 and claim.node is None
-        if voters is None or name not in voters.voters or claim.members != voters.key or not is_whole:
+        voters = self._voters.find(vote.members)
+        is_well_formed = vote.kind in {"held", "sure"} and vote.term == 0 and vote.node is None
+        if voters is None or name not in voters.voters or vote.members != voters.key or not is_well_formed:
             return None
-        if name != self._node and not self._keys.has_signed(name, content_of(claim), signature):
+        if name != self._node and not self._keys.verify(name, encode_vote(vote), signature):
             raise RemoteError("a signature that is not the sender's")
-        found = self._signatures.setdefault(claim, {})
-        found[name] = signature
+        signatures = self._signatures.setdefault(vote, {})
+        signatures[name] = signature
         return (
-            QuorumCertificate(claim, dict(found))
-            if len(found) >= voters.quorum_for(log.membership_at(mark.index))
+            QuorumCertificate(vote, dict(signatures))
+            if len(signatures) >= voters.quorum_for(log.membership_at(point.index))
             else None
         )
 
-    def keep(self, proof: QuorumCertificate) -> None:
+    def record_qc(self, qc: QuorumCertificate) -> None:
         """Record a QC, and discard the votes that it supersedes."""
-        kind, upto = proof.claim.kind, proof.claim.mark.index
-        self.proofs[kind] = proof
+        kind, certified_index = qc.claim.kind, qc.claim.mark.index
+        self.qcs[kind] = qc
         self._signatures = {
-            claim: found for claim, found in self._signatures.items() if claim.kind != kind or claim.mark.index > upto
+            vote: signatures
+            for vote, signatures in self._signatures.items()
+            if vote.kind != kind or vote.mark.index > certified_index
         }

@@ -11,7 +11,7 @@ from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, PersistedLog
 
-TERMS = 1_000_000
+RECOVERY_TERM_STEP = 1_000_000
 """A recovered cluster starts at the next term that is a multiple of this.
 
 The old cluster never reaches that term, even if nodes presumed lost keep running, because terms increase one at a time.
@@ -20,35 +20,37 @@ preceded it.
 """
 
 
-def known_log(state: HardState, kept: PersistedLog) -> Log:
+def recover_log(state: HardState, persisted: PersistedLog) -> Log:
     """Return a node's log up to the last entry that may have been committed, with all entries marked as committed.
 
     That includes prepared entries (``CertifiedState``), because the lost nodes may have committed them.
     Raises ValueError if the persisted state is inconsistent.
     """
-    log = Log(kept, state.commit, Membership({}))
+    log = Log(persisted, state.commit, Membership({}))
     if state.proof is None:  # nothing is prepared, as under release 0.1: any entry may be committed
-        log.advance(log.last_index)
+        log.commit_to(log.last_index)
         return log
-    mark = state.proof.claim.mark
-    log.bring_back(mark, state.entries)
-    if not log.leads_to(mark):
-        raise ValueError(f"the log does not contain entry {mark.index} of term {mark.term}, which a quorum has signed")
-    log.advance(mark.index)
+    point = state.proof.claim.mark
+    log.restore_prepared(point, state.entries)
+    if not log.matches(point):
+        raise ValueError(
+            f"the log does not contain entry {point.index} of term {point.term}, which a quorum has signed"
+        )
+    log.commit_to(point.index)
     log.truncate(log.commit + 1)
     return log
 
 
-def begin_anew(log: Log, latest: Term, members: Membership) -> None:
+def force_new_cluster(log: Log, current_term: Term, members: Membership) -> None:
     """Append and commit the new cluster's membership, in the first recovery term after ``current_term``."""
-    term = (latest // TERMS + 1) * TERMS
+    term = (current_term // RECOVERY_TERM_STEP + 1) * RECOVERY_TERM_STEP
     log.append([Entry(log.last_index + 1, term, "members", encode_membership(members))])
-    log.advance(log.last_index)
+    log.commit_to(log.last_index)
 
 
-def as_beginning(log: Log, state: bytes) -> tuple[HardState, Compaction]:
+def build_initial_state(log: Log, state: bytes) -> tuple[HardState, Compaction]:
     """Compact the log, and return what the new cluster's first node persists. ``state`` has all entries applied."""
     log.compact(log.commit, state, keep=0)
-    compaction, _, _ = log.drain()
+    compaction, _, _ = log.drain_unstable()
     assert compaction is not None  # noqa: S101 - the log was just compacted
     return HardState(term=log.last_term, commit=log.commit, roll=VoterHistory(log.membership)), compaction

@@ -11,7 +11,7 @@ from appliance.raft.leader import LeaderState
 from appliance.raft.log import Log
 from appliance.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, TimeoutNow
 from appliance.raft.proposal import Validate
-from appliance.raft.quorum_certificates import SigningKeys, content_of
+from appliance.raft.quorum_certificates import SigningKeys, encode_vote
 from appliance.raft.ready import Outbox, Role, RoleChange
 from appliance.raft.timers import ElectionTimeout, Lease
 
@@ -29,42 +29,47 @@ class Roles:
         *,
         node: NodeName,
         log: Log,
-        evidence: CertifiedState,
+        certified: CertifiedState,
         settings: Consensus,
         hard_state: HardState,
         random: random.Random,
         keys: SigningKeys,
-        out: Outbox,
+        outbox: Outbox,
         validate: Validate,
         now: Monotonic,
     ) -> None:
         self._node = node
         self._log = log
-        self._evidence = evidence
-        self._voters = evidence.voters
+        self._certified = certified
+        self._voters = certified.voters
         self._settings = settings
         self._keys = keys
         self._validate = validate
-        self._out = out
-        self._send = out.send
-        self._favourite = PreVoteGrant(node=node, log=log, settings=settings, now=now)
+        self._outbox = outbox
+        self._send = outbox.send
+        self._pre_vote_grant = PreVoteGrant(node=node, log=log, settings=settings, now=now)
         self.ballot = Ballot(
-            node=node, state=hard_state, log=log, evidence=evidence, favourite=self._favourite, settings=settings
+            node=node,
+            state=hard_state,
+            log=log,
+            certified=certified,
+            pre_vote_grant=self._pre_vote_grant,
+            settings=settings,
         )
         self.lease = Lease(settings, now)
-        self.leadership: LeaderState | None = None
-        self.candidacy: Campaign | None = None
-        self._transferred_in: Term = 0
-        self._timeout = ElectionTimeout(node=node, log=log, settings=settings, random=random, now=now)
-        self.restart_timeout = self._timeout.restart
+        self.leader_state: LeaderState | None = None
+        self.campaign: Campaign | None = None
+        self._last_transfer_term: Term = 0
+        self._election_timer = ElectionTimeout(node=node, log=log, settings=settings, random=random, now=now)
+        self.reset_election_timer = self._election_timer.restart
         if set(self._voters.latest.voters) != {node}:
-            self.restart_timeout(now)
+            self.reset_election_timer(now)
 
     @property
     def role(self) -> Role:
-        if self.leadership is not None:
+        if self.leader_state is not None:
             return Role.LEADER
-        return Role.FOLLOWER if self.candidacy is None else Role.CANDIDATE
+        return Role.FOLLOWER if self.campaign is None else Role.CANDIDATE
 
     @property
     def term(self) -> Term:
@@ -79,212 +84,220 @@ class Roles:
     @property
     def next_deadline(self) -> Monotonic:
         """The time at which ``tick`` must be called next."""
-        if self.leadership is None:
-            due = self._timeout.due if self.candidacy is None else min(self._timeout.due, self.candidacy.ask_again)
-            return due if self.has_vote else Monotonic(float("inf"))
-        return self.leadership.next_deadline
+        if self.leader_state is None:
+            due = (
+                self._election_timer.due
+                if self.campaign is None
+                else min(self._election_timer.due, self.campaign.retry_at)
+            )
+            return due if self.is_voter else Monotonic(float("inf"))
+        return self.leader_state.next_deadline
 
     def tick(self, now: Monotonic) -> None:
         """Run the expired timers."""
-        if self.leadership is not None:
-            is_alone = len(self._voters.latest.voters) == 1
-            if not self.leadership.tick(now):
+        if self.leader_state is not None:
+            is_sole_voter = len(self._voters.latest.voters) == 1
+            if not self.leader_state.tick(now):
                 self._step_down(now)
-            elif self.leadership.is_outdated and is_alone:  # there is no transferee, so get a new election QC
+            elif (
+                self.leader_state.has_stale_election_qc and is_sole_voter
+            ):  # there is no transferee, so get a new election QC
                 self._step_down(now)
-                self._stand(now, trial=True)
-        elif now >= self._timeout.due and self.has_vote:
-            self._stand(now, trial=True)
-        elif self.candidacy is not None and now >= self.candidacy.ask_again:
-            self._ask_for_votes(self.candidacy, now)
-            self._judge(self.candidacy, now)
+                self._start_campaign(now, pre_vote=True)
+        elif now >= self._election_timer.due and self.is_voter:
+            self._start_campaign(now, pre_vote=True)
+        elif self.campaign is not None and now >= self.campaign.retry_at:
+            self._request_votes(self.campaign, now)
+            self._check_outcome(self.campaign, now)
 
-    def on_parted(self, peer: NodeName, now: Monotonic) -> None:
+    def on_peer_disconnected(self, peer: NodeName, now: Monotonic) -> None:
         """Campaign early if the connections to the leader were lost."""
-        if peer == self.lease.leader and self.candidacy is None:
-            self.lease.doubt(now)
-            self._timeout.hurry(now)
+        if peer == self.lease.leader and self.campaign is None:
+            self.lease.expire(now)
+            self._election_timer.shorten(now)
 
-    def on_met(self, peer: NodeName, now: Monotonic) -> None:
+    def on_peer_connected(self, peer: NodeName, now: Monotonic) -> None:
         """Renew the lease and reset the election timer if the leader has reconnected."""
-        if peer == self.lease.leader and self.candidacy is None:
-            self.lease.hear(now)
-            self.restart_timeout(now)
+        if peer == self.lease.leader and self.campaign is None:
+            self.lease.renew(now)
+            self.reset_election_timer(now)
 
     # --- granting votes (paper, 5.2 and 5.4.1; thesis, 9.6) -----------------------------------------------------------
 
     @property
-    def has_vote(self) -> bool:
+    def is_voter(self) -> bool:
         """Whether this node may vote. One that is being removed may until the removal is committed (thesis, 4.2.2)."""
-        return self.ballot.has_vote
+        return self.ballot.is_voter
 
-    def _hears_leader(self, now: Monotonic) -> bool:
-        return self.lease.holds(now) if self.leadership is None else now < self.leadership.quorum_lost_at
+    def _in_lease(self, now: Monotonic) -> bool:
+        return self.lease.holds(now) if self.leader_state is None else now < self.leader_state.quorum_lost_at
 
-    def on_request(self, sender: NodeName, request: RequestVote, now: Monotonic) -> None:
+    def on_request_vote(self, sender: NodeName, request: RequestVote, now: Monotonic) -> None:
         if request.proof is not None:
-            self._evidence.contradictions.look(request.proof)
-        heir = None if self.leadership is None else self.leadership.heir
-        is_free = sender == heir or not self._hears_leader(now)
-        if is_free and request.risen is not None and self.ballot.rise(request.risen):
+            self._certified.equivocation_detector.check(request.proof)
+        transferee = None if self.leader_state is None else self.leader_state.transferee
+        may_grant = sender == transferee or not self._in_lease(now)
+        if may_grant and request.risen is not None and self.ballot.enter_certified_term(request.risen):
             self.become_follower(now)
-        granted = is_free and self.ballot.grants(sender, request, now)
+        granted = may_grant and self.ballot.try_grant(sender, request, now)
         if granted and not request.trial:
-            self.restart_timeout(now)
-        risen = self.ballot.risen
-        if is_free and not granted and request.trial and request.term <= self.ballot.term and risen is not None:
-            self._send(sender, risen)  # so that it retries with a later term
-        self._answer(sender, request, granted=granted)
+            self.reset_election_timer(now)
+        term_qc = self.ballot.term_qc
+        if may_grant and not granted and request.trial and request.term <= self.ballot.term and term_qc is not None:
+            self._send(sender, term_qc)  # so that it retries with a later term
+        self._send_vote_reply(sender, request, granted=granted)
 
-    def _answer(self, candidate: NodeName, request: RequestVote, *, granted: bool) -> None:
-        proven, members = self._evidence.mark.end, self._voters.latest_index
-        signature = self._keys.sign(content_of(request.claim(candidate))) if granted else b""
+    def _send_vote_reply(self, candidate: NodeName, request: RequestVote, *, granted: bool) -> None:
+        prepared, voters_index = self._certified.prepared_point.entry_id, self._voters.latest_index
+        signature = self._keys.sign(encode_vote(request.to_vote(candidate))) if granted else b""
         term = request.term if granted else self.ballot.term
-        self._send(candidate, RequestVoteReply(term, request.trial, granted, signature, proven, members))
+        self._send(candidate, RequestVoteReply(term, request.trial, granted, signature, prepared, voters_index))
         if not granted and request.members != self._voters.latest.key:
             for change in self._voters.changes_since(request.members):
                 self._send(candidate, change)  # possibly its own removal
 
     # --- campaigning --------------------------------------------------------------------------------------------------
 
-    def _stand(self, now: Monotonic, *, trial: bool) -> None:
+    def _start_campaign(self, now: Monotonic, *, pre_vote: bool) -> None:
         """Start a pre-vote or an election."""
-        if trial:
-            self._favourite.choose(self._node, now)
+        if pre_vote:
+            self._pre_vote_grant.prefer(self._node, now)
         else:
             self.ballot.voted_for = self._node
         self.lease.leader = None
-        end, evidence, voters = self._log.last_mark, self._evidence, self._voters.latest
-        term, risen = self.ballot.term + trial, self.ballot.risen
-        request = RequestVote(term, trial, end.index, end.term, voters.key, evidence.mark, evidence.proof, risen)
-        candidacy = self.candidacy = Campaign(
+        last, certified, voters = self._log.last_point, self._certified, self._voters.latest
+        term, term_qc = self.ballot.term + pre_vote, self.ballot.term_qc
+        request = RequestVote(
+            term, pre_vote, last.index, last.term, voters.key, certified.prepared_point, certified.prepared_qc, term_qc
+        )
+        campaign = self.campaign = Campaign(
             self._node, request, voters, settings=self._settings, keys=self._keys, now=now
         )
-        self.restart_timeout(now)
-        self._note()
-        self._ask_for_votes(candidacy, now)
-        self._judge(candidacy, now)
+        self.reset_election_timer(now)
+        self._report_role()
+        self._request_votes(campaign, now)
+        self._check_outcome(campaign, now)
 
-    def _ask_for_votes(self, candidacy: Campaign, now: Monotonic) -> None:
-        for voter in candidacy.ask(now):
-            self._send(voter, candidacy.request)
+    def _request_votes(self, campaign: Campaign, now: Monotonic) -> None:
+        for voter in campaign.next_recipients(now):
+            self._send(voter, campaign.request)
 
-    def on_vote(self, sender: NodeName, reply: RequestVoteReply, now: Monotonic) -> None:
-        if self.candidacy is None:
+    def on_vote_reply(self, sender: NodeName, reply: RequestVoteReply, now: Monotonic) -> None:
+        if self.campaign is None:
             return
         if not reply.granted:
             for change in self._voters.changes_after(reply.members):
                 self._send(sender, change)  # otherwise it can't verify this node's QCs
-            if self.ballot.catch_up(reply.term):
+            if self.ballot.catch_up_legacy_term(reply.term):
                 self.become_follower(now)
                 return
-        forgetful = not self._evidence.memory.is_sound(sender, reply.proven)
-        self.candidacy.take(sender, reply, forgetful=forgetful)
-        self._judge(self.candidacy, now)
+        amnesiac = not self._certified.amnesia_detector.is_intact(sender, reply.proven)
+        self.campaign.on_reply(sender, reply, amnesiac=amnesiac)
+        self._check_outcome(self.campaign, now)
 
-    def _judge(self, candidacy: Campaign, now: Monotonic) -> None:
-        if candidacy.outcome is ElectionOutcome.LOST:
-            self._favourite.give_up()
+    def _check_outcome(self, campaign: Campaign, now: Monotonic) -> None:
+        if campaign.outcome is ElectionOutcome.LOST:
+            self._pre_vote_grant.withdraw()
             self.become_follower(now)
-        elif candidacy.outcome is ElectionOutcome.WON and candidacy.is_trial:
+        elif campaign.outcome is ElectionOutcome.WON and campaign.is_pre_vote:
             # If this node has since granted its pre-vote to another candidate, it yields, to avoid a split vote.
-            if self._favourite.allows(self._node, now):
-                self.ballot.enter(candidacy.request.term, candidacy.votes)
-                self._stand(now, trial=False)
-        elif candidacy.outcome is ElectionOutcome.WON:
-            self._become_leader(candidacy.votes, now)
+            if self._pre_vote_grant.allows(self._node, now):
+                self.ballot.enter_term(campaign.request.term, campaign.qc)
+                self._start_campaign(now, pre_vote=False)
+        elif campaign.outcome is ElectionOutcome.WON:
+            self._become_leader(campaign.qc, now)
 
-    def _become_leader(self, votes: QuorumCertificate, now: Monotonic) -> None:
-        self.candidacy = None
-        self._evidence.cut_log()
+    def _become_leader(self, election_qc: QuorumCertificate, now: Monotonic) -> None:
+        self.campaign = None
+        self._certified.truncate_to_prepared()
         self.lease.leader, self.lease.term = self._node, self.ballot.term
-        self._favourite.elected()
-        self.leadership = LeaderState(
+        self._pre_vote_grant.reset()
+        self.leader_state = LeaderState(
             node=self._node,
             term=self.ballot.term,
             log=self._log,
             settings=self._settings,
             send=self._send,
-            evidence=self._evidence,
+            certified=self._certified,
             keys=self._keys,
             validate=self._validate,
-            votes=votes,
+            election_qc=election_qc,
             now=now,
         )
-        self.leadership.begin(now)
-        self._note()
-        self.end_if_removed(now)
+        self.leader_state.start_term(now)
+        self._report_role()
+        self.step_down_if_removed(now)
 
     def become_follower(self, now: Monotonic) -> None:
         """Step down or end the campaign, and become a follower without a known leader."""
-        if self.leadership is not None:
+        if self.leader_state is not None:
             self._step_down(now)
-        self.candidacy = None
+        self.campaign = None
         self.lease.leader = None
-        self._note()
+        self._report_role()
 
-    def end_if_removed(self, now: Monotonic) -> None:
+    def step_down_if_removed(self, now: Monotonic) -> None:
         """Step down if this leader's removal is committed (thesis, 4.2.2)."""
-        if self.leadership is not None and not self.has_vote:
+        if self.leader_state is not None and not self.is_voter:
             self._step_down(now)
 
     def _step_down(self, now: Monotonic) -> None:
-        assert self.leadership is not None  # noqa: S101 - only a leader steps down
-        if self.leadership.resigning:
-            self._timeout.abstain(now)
-        self.leadership = None
+        assert self.leader_state is not None  # noqa: S101 - only a leader steps down
+        if self.leader_state.is_resigning:
+            self._election_timer.abstain(now)
+        self.leader_state = None
         self.lease.leader = None
-        self.restart_timeout(now)
-        self._note()
+        self.reset_election_timer(now)
+        self._report_role()
 
-    def _note(self) -> None:
+    def _report_role(self) -> None:
         """Report the role, term and leader if they have changed."""
-        self._out.note(RoleChange(self.role, self.term, self.lease.leader))
+        self._outbox.report_role(RoleChange(self.role, self.term, self.lease.leader))
 
     # --- following ----------------------------------------------------------------------------------------------------
 
-    def on_trial(self, proof: QuorumCertificate, now: Monotonic) -> None:
+    def on_pre_vote_qc(self, qc: QuorumCertificate, now: Monotonic) -> None:
         """Enter the term of a pre-vote QC. A leader that still has its quorum transfers leadership instead.
 
         A node that entered that term can sign again only after an election. A leader starts at most one such transfer
         per term, and only for a valid QC, so that a Byzantine node can't keep it from proposing.
         """
-        if not self._hears_leader(now) and self.ballot.rise(proof):
+        if not self._in_lease(now) and self.ballot.enter_certified_term(qc):
             self.become_follower(now)
-        elif self.leadership is not None and self._transferred_in < self.term < proof.claim.term:
-            is_certified = self._voters.check(proof) is not None
-            if is_certified and self.leadership.transfer(now, None):
-                self._transferred_in = self.term
+        elif self.leader_state is not None and self._last_transfer_term < self.term < qc.claim.term:
+            is_certified = self._voters.verify(qc) is not None
+            if is_certified and self.leader_state.transfer_leadership(now, None):
+                self._last_transfer_term = self.term
 
-    def on_votes(self, sender: NodeName, proof: QuorumCertificate, now: Monotonic) -> bool:
+    def on_election_qc(self, sender: NodeName, qc: QuorumCertificate, now: Monotonic) -> bool:
         """Follow the sender if the QC elects it in a term that is not stale, and return whether this node does.
 
         This is the only way in which a node starts to follow a leader.
         """
-        term = proof.claim.term
-        if proof.claim.node != sender or (self.leadership is not None and term <= self.ballot.term):
+        term = qc.claim.term
+        if qc.claim.node != sender or (self.leader_state is not None and term <= self.ballot.term):
             return False
         # The leader of an earlier term could overwrite entries that this node signed for a later one.
-        if term < self._log.last_term or not self.lease.may_pass_to(term, sender, now):
+        if term < self._log.last_term or not self.lease.may_follow(term, sender, now):
             return False
-        valid, voters = self._voters.check(proof), self._voters.find(proof.claim.members)
-        if valid is None or voters is None or sender not in voters.voters:
+        verified, voters = self._voters.verify(qc), self._voters.find(qc.claim.members)
+        if verified is None or voters is None or sender not in voters.voters:
             return False
-        self._evidence.contradictions.remember(valid)
-        self.ballot.enter(term, valid)
-        if self.leadership is not None:
+        self._certified.equivocation_detector.record(verified)
+        self.ballot.enter_term(term, verified)
+        if self.leader_state is not None:
             self._step_down(now)
-        self.candidacy = None
-        self.lease.follow(sender, valid.claim, now)
-        self._favourite.elected()
-        self._note()
-        self.restart_timeout(now)
+        self.campaign = None
+        self.lease.follow(sender, verified.claim, now)
+        self._pre_vote_grant.reset()
+        self._report_role()
+        self.reset_election_timer(now)
         return True
 
-    def on_handover(self, sender: NodeName, news: TimeoutNow, now: Monotonic) -> None:
+    def on_timeout_now(self, sender: NodeName, message: TimeoutNow, now: Monotonic) -> None:
         """Release the lease and prefer the transferee. Campaign at once if this node is the transferee."""
-        if self.leadership is None and self.lease.is_of(news.term, sender):
+        if self.leader_state is None and self.lease.is_held_by(message.term, sender):
             self.lease.release(now)
-            self._favourite.choose(news.heir, now)
-            if news.heir == self._node and self.candidacy is None and self.has_vote:
-                self._stand(now, trial=True)
+            self._pre_vote_grant.prefer(message.heir, now)
+            if message.heir == self._node and self.campaign is None and self.is_voter:
+                self._start_campaign(now, pre_vote=True)

@@ -5,7 +5,7 @@ import random
 from appliance.common.ids import NodeName
 from appliance.raft.messages import Hash
 from appliance.raft.quorum_certificates import Voters
-from appliance.raft.snapshot import Snapshot, digest_of_snapshot
+from appliance.raft.snapshot import Snapshot, hash_snapshot
 
 
 class FetchedSnapshots:
@@ -17,19 +17,19 @@ class FetchedSnapshots:
         self._random = random
         self._digests: dict[NodeName, Hash] = {}
 
-    def choose(self, leader: NodeName) -> tuple[NodeName, ...]:
+    def choose_sources(self, leader: NodeName) -> tuple[NodeName, ...]:
         """Return the nodes to fetch from: the leader and f random other voters, so that at least one is correct."""
         voters = self._voters.latest
         others = sorted(voters.voters.keys() - {leader, self._node})
-        return leader, *self._random.sample(others, min(voters.liars, len(others)))
+        return leader, *self._random.sample(others, min(voters.max_faulty, len(others)))
 
     def confirm(self, sender: NodeName, snapshot: Snapshot) -> bool:
         """Record a voter's snapshot, and return whether f + 1 voters have sent the same one."""
         voters = self._voters.latest
         if sender not in voters.voters:
             return False
-        digest = self._digests[sender] = digest_of_snapshot(snapshot)
-        if sum(self._digests.get(voter) == digest for voter in voters.voters) <= voters.liars:
+        digest = self._digests[sender] = hash_snapshot(snapshot)
+        if sum(self._digests.get(voter) == digest for voter in voters.voters) <= voters.max_faulty:
             return False
         self._digests.clear()
         return True

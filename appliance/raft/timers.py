@@ -4,20 +4,20 @@ import random
 
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.common.settings import Consensus
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.log import Log
 from appliance.raft.messages import Vote
 
-ABSTENTION = 4
+ABSTAIN_TIMEOUTS = 4
 """Election timeouts for which a node does not campaign after resigning. The others need about two to elect a leader."""
 
-COURTESY = 0.5
+LAST_LEADER_DELAY_TIMEOUTS = 0.5
 """Extra election timeouts that the previous leader waits, so that leadership rotates."""
 
-NOTICE = 0.1
+DISCONNECT_GRACE_TIMEOUTS = 0.1
 """Election timeouts between losing the leader's connection and the first campaign, in case the leader reconnects."""
 
-STAGGER = 0.1
+STAGGER_TIMEOUTS = 0.1
 """Election timeouts between successive candidates, because all followers notice a leader's crash at the same time."""
 
 
@@ -38,26 +38,28 @@ class ElectionTimeout:
 
     def restart(self, now: Monotonic) -> None:
         """Restart the timer with a new random duration, to avoid split votes."""
-        spread = 1 + self._random.random()
+        factor = 1 + self._random.random()
         if self._log.turns.last_leader == self._node:
-            spread += COURTESY
-        is_alone = self._log.membership.voters.keys() == {self._node}  # a sole voter must not abstain
-        self.due = Monotonic((now if is_alone else max(now, self._abstain_until)) + spread * self._timeout_s)
+            factor += LAST_LEADER_DELAY_TIMEOUTS
+        is_sole_voter = self._log.membership.voters.keys() == {self._node}  # a sole voter must not abstain
+        self.due = Monotonic((now if is_sole_voter else max(now, self._abstain_until)) + factor * self._timeout_s)
 
-    def hurry(self, now: Monotonic) -> None:
+    def shorten(self, now: Monotonic) -> None:
         """Shorten the timer because the leader has probably crashed. Nodes that have led less often campaign first."""
         turns, voters = self._log.turns, self._log.membership.voters
-        order = sorted(voters.keys() - {turns.last_leader}, key=lambda name: (turns.of(name), name))
-        place = order.index(self._node) if self._node in order else len(order)
-        soon = now + (NOTICE + STAGGER * (place + self._random.random() / 2)) * self._timeout_s
-        self.due = Monotonic(min(self.due, max(soon, self._abstain_until)))
+        order = sorted(voters.keys() - {turns.last_leader}, key=lambda name: (turns.terms_led(name), name))
+        rank = order.index(self._node) if self._node in order else len(order)
+        early_due = (
+            now + (DISCONNECT_GRACE_TIMEOUTS + STAGGER_TIMEOUTS * (rank + self._random.random() / 2)) * self._timeout_s
+        )
+        self.due = Monotonic(min(self.due, max(early_due, self._abstain_until)))
 
     def abstain(self, now: Monotonic) -> None:
         """Suspend campaigning for a while, because this node resigned."""
-        self._abstain_until = Monotonic(now + ABSTENTION * self._timeout_s)
+        self._abstain_until = Monotonic(now + ABSTAIN_TIMEOUTS * self._timeout_s)
 
 
-PERIODS = 2
+MAX_LEASE_PERIODS = 2
 """Leadership periods (``period_s``) after which followers stop honouring the lease of a leader that does not resign."""
 
 
@@ -74,69 +76,69 @@ class Lease:
     def __init__(self, settings: Consensus, now: Monotonic) -> None:
         self.leader: NodeName | None = None
         self.term: Term = 0
-        self.base = BEGINNING
+        self.election_point = GENESIS
         self._settings = settings
-        self._heard = now
+        self._renewed_at = now
         self._released_until = now
         """During a leadership transfer, heartbeats don't make the lease hold before this time."""
         self._followed: tuple[Term, NodeName] | None = None
         self._followed_since = now
-        self._is_forsaken = False
-        self._disowned: tuple[Term, NodeName] | None = None
+        self._is_revoked = False
+        self._banned: tuple[Term, NodeName] | None = None
         """The term and name of the last leader that this node caught violating the protocol."""
 
     def holds(self, now: Monotonic) -> bool:
         """Return whether the leader was heard from recently, and its lease is not released, revoked or exhausted."""
-        is_heard = now < self._heard + self._settings.election_timeout_s
-        return self.leader is not None and now >= self._released_until and is_heard and not self._is_used_up(now)
+        is_fresh = now < self._renewed_at + self._settings.election_timeout_s
+        return self.leader is not None and now >= self._released_until and is_fresh and not self._is_exhausted(now)
 
-    def _is_used_up(self, now: Monotonic) -> bool:
-        return self._is_forsaken or now >= self._followed_since + PERIODS * self._settings.period_s
+    def _is_exhausted(self, now: Monotonic) -> bool:
+        return self._is_revoked or now >= self._followed_since + MAX_LEASE_PERIODS * self._settings.period_s
 
-    def is_of(self, term: Term, node: NodeName) -> bool:
+    def is_held_by(self, term: Term, node: NodeName) -> bool:
         """Return whether this node follows the given node as the leader of the given term."""
         return (term, node) == (self.term, self.leader)
 
-    def may_pass_to(self, term: Term, node: NodeName, now: Monotonic) -> bool:
+    def may_follow(self, term: Term, node: NodeName, now: Monotonic) -> bool:
         """Return whether this node may start to follow the given leader."""
-        if self.is_of(term, node) or self.has_disowned(term, node):
+        if self.is_held_by(term, node) or self.is_banned(term, node):
             return False
         return term > self.term or (term == self.term and not self.holds(now))
 
     def follow(self, leader: NodeName, vote: Vote, now: Monotonic) -> None:
         """Start to follow a leader. ``vote`` is from its election QC."""
-        self.leader, self.term, self.base = leader, vote.term, vote.mark
+        self.leader, self.term, self.election_point = leader, vote.term, vote.mark
         if (vote.term, leader) != self._followed:
             self._followed, self._followed_since = (vote.term, leader), now
-            self._is_forsaken = False
-        self._heard = now
+            self._is_revoked = False
+        self._renewed_at = now
 
-    def hear(self, now: Monotonic) -> bool:
+    def renew(self, now: Monotonic) -> bool:
         """Renew the lease on a message from the leader. Return False if it is revoked or exhausted."""
-        if self._is_used_up(now):
+        if self._is_exhausted(now):
             return False
-        self._heard = now
+        self._renewed_at = now
         return True
 
-    def doubt(self, now: Monotonic) -> None:
+    def expire(self, now: Monotonic) -> None:
         """Expire the lease until the next message from the leader, which has probably crashed."""
-        self._heard = Monotonic(now - self._settings.election_timeout_s)
+        self._renewed_at = Monotonic(now - self._settings.election_timeout_s)
 
     def release(self, now: Monotonic) -> None:
         """Suspend the lease for an election timeout, because the leader is transferring leadership."""
         self._released_until = Monotonic(now + self._settings.election_timeout_s)
 
-    def forsake(self) -> None:
+    def revoke(self) -> None:
         """Stop honouring the lease, regardless of heartbeats."""
-        self._is_forsaken = True
+        self._is_revoked = True
 
     def restore(self) -> None:
         """Undo ``revoke``. ``MAX_LEASE_PERIODS`` still counts from when this node started to follow."""
-        self._is_forsaken = False
+        self._is_revoked = False
 
-    def disown(self, term: Term, node: NodeName) -> None:
+    def ban(self, term: Term, node: NodeName) -> None:
         """Refuse to follow this leader in this term, because it violated the protocol."""
-        self._disowned = term, node
+        self._banned = term, node
 
-    def has_disowned(self, term: Term, node: NodeName) -> bool:
-        return (term, node) == self._disowned
+    def is_banned(self, term: Term, node: NodeName) -> bool:
+        return (term, node) == self._banned

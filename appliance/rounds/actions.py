@@ -31,7 +31,7 @@ class ExchangeAction:
 
 
 @dataclass(frozen=True, slots=True)
-class MakeLeaderKey:
+class GenerateLeaderKey:
     """Generate a new leader key pair for this term. Completes with ``Aggregator.on_key_ready``."""
 
     term: Term
@@ -50,7 +50,7 @@ class BroadcastStatement:
 
 
 @dataclass(frozen=True, slots=True)
-class ObtainModel:
+class FetchModelFromPeer:
     """Fetch a model that the leader lacks from ``peer``. Completes with ``Aggregator.on_model_stored``."""
 
     digest: Digest
@@ -88,11 +88,11 @@ class Propose:
 class ProposeSum:
     """Propose a masked sum to consensus. A rejection is reported to ``Aggregator.on_proposal_rejected``."""
 
-    locked: MaskedSum
+    masked_sum: MaskedSum
 
 
 @dataclass(frozen=True, slots=True)
-class HandOver:
+class ReleaseLeadership:
     """Let consensus transfer leadership: the aggregator has no commit in progress."""
 
 
@@ -107,7 +107,7 @@ class FetchModel:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreProposed:
+class StoreProposal:
     """Decrypt the body attached to a proposal, and store it durably.
 
     Completes with ``Participant.on_model_stored`` or ``Participant.on_proposal_unreadable``.
@@ -193,10 +193,19 @@ class LogMessage:
     at: WallTime | None = None
 
 
-LeadingAction = (
-    MakeLeaderKey | BroadcastStatement | ObtainModel | Aggregate | RestoreModel | Propose | ProposeSum | HandOver
+CommonAggregatorAction = (
+    GenerateLeaderKey
+    | BroadcastStatement
+    | FetchModelFromPeer
+    | Aggregate
+    | RestoreModel
+    | Propose
+    | ProposeSum
+    | ReleaseLeadership
 )
-ParticipatingAction = FetchModel | StoreProposed | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
-AggregatorAction = LeadingAction | ExchangeAction | LogMessage
-ParticipantAction = ParticipatingAction | ExchangeAction | LogMessage
-Action = LeadingAction | ExchangeAction | ParticipatingAction | SubmitRequest | RemoveModels | LogMessage
+CommonParticipantAction = (
+    FetchModel | StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
+)
+AggregatorAction = CommonAggregatorAction | ExchangeAction | LogMessage
+ParticipantAction = CommonParticipantAction | ExchangeAction | LogMessage
+Action = CommonAggregatorAction | ExchangeAction | CommonParticipantAction | SubmitRequest | RemoveModels | LogMessage

@@ -11,18 +11,24 @@ from appliance.common.model_metadata import GlobalModel
 from appliance.protocol.messages import ModelStoredAck
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds import actions
-from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, InTheOpen, RollbackTarget, RoundState
+from appliance.rounds.aggregator_state import (
+    AggregationResult,
+    AggregatorPhase,
+    MemberMessage,
+    RollbackTarget,
+    RoundState,
+)
 from appliance.rounds.announcer import Announcer
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange import CollectionOutcome, CollectorEvent, CollectorFactory, LeaderContext
-from appliance.rounds.members import STUCK_S, RoundMembers
+from appliance.rounds.members import STALL_TIMEOUT_S, RoundMembers
 from appliance.rounds.model_fetch import ModelFetcher
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import RoundPacer, TransferTimeEstimate
 
 # The reason for a rollback (``GlobalModel.because``) is committed to the log, and validators recompute and compare it.
 # This text must stay byte for byte.
-ASKED_FOR = "an operator asked for it"
+OPERATOR_ROLLBACK_REASON = "an operator asked for it"
 """The reason recorded for a rollback that an operator requested."""
 
 
@@ -43,9 +49,9 @@ class Aggregator:
         *,
         transfer: TransferTimeEstimate | None = None,
         key_rounds: int,
-        way_back: Callable[[EvaluatedModel], RollbackTarget | None] = lambda _: None,
-        way_on: Callable[[AbstractSet[NodeName]], RollbackTarget | None] = lambda _: None,
-        gather: CollectorFactory,
+        rollback_for_metrics: Callable[[EvaluatedModel], RollbackTarget | None] = lambda _: None,
+        rollback_for_cohort: Callable[[AbstractSet[NodeName]], RollbackTarget | None] = lambda _: None,
+        collector_factory: CollectorFactory,
     ) -> None:
         """Start inactive, without a study.
 
@@ -59,27 +65,27 @@ class Aggregator:
             collector_factory: creates the ``UpdateCollector`` for each round.
         """
         self._node = node
-        self.agenda: RoundPlan | None = None
+        self.plan: RoundPlan | None = None
         """The plan for the next or current round; None while there is no study to train. Read-only for callers."""
         self._stored = stored
         self._transfer = transfer = transfer or TransferTimeEstimate()
-        self._way_back = way_back
-        self._way_on = way_on
-        self._gather = gather
-        self._announcing = Announcer(cluster, node, key_rounds, transfer)
-        self.electorate = RoundMembers(node, members)
+        self._rollback_for_metrics = rollback_for_metrics
+        self._rollback_for_cohort = rollback_for_cohort
+        self._collector_factory = collector_factory
+        self._announcer = Announcer(cluster, node, key_rounds, transfer)
+        self.membership = RoundMembers(node, members)
         self._phase = AggregatorPhase.INACTIVE
-        self._since = Monotonic(0.0)
+        self._phase_since = Monotonic(0.0)
         self._term: Term = 0
-        self._chair = self._chair_of(0)
-        self._search = ModelFetcher(transfer)
+        self._leader_context = self._new_leader_context(0)
+        self._fetcher = ModelFetcher(transfer)
         self._current: RoundState | None = None
         self.rollback: RollbackTarget | None = None
         """The rollback that an operator requested, until it is committed or abandoned."""
         self._first_proposals: dict[bytes, Monotonic] = {}
         """When this node first proposed a model for the latest masked sum, by cohort id. It outlives a term."""
-        self._pace = RoundPacer(0.0)
-        self._handing_over = False
+        self._pacer = RoundPacer(0.0)
+        self._transferring_leadership = False
         self._actions: list[actions.AggregatorAction] = []
 
     @property
@@ -87,173 +93,177 @@ class Aggregator:
         return self._phase
 
     @property
-    def may_turn(self) -> bool:
+    def can_switch_study(self) -> bool:
         """Whether the leader can switch to another study: no model is being produced or committed."""
         return (
-            self._phase in (AggregatorPhase.PREPARING, AggregatorPhase.RESTING, AggregatorPhase.COLLECTING)
-            and not self._pace.is_over
+            self._phase in (AggregatorPhase.PREPARING, AggregatorPhase.IDLE, AggregatorPhase.COLLECTING)
+            and not self._pacer.is_stopped
         )
 
     @property
-    def needs(self) -> frozenset[Digest]:
+    def required_models(self) -> frozenset[Digest]:
         """The models that the current round or commit needs, even if their study has been deleted."""
-        agenda, current, ways_back = self.agenda, self._current, [self.rollback]
-        needed = set() if agenda is None or self.may_turn else set(agenda.needs)
+        plan, current, rollbacks = self.plan, self._current, [self.rollback]
+        needed = set() if plan is None or self.can_switch_study else set(plan.required_models)
         if current is not None:
             needed.add(current.digest)
-            ways_back.append(current.back)
-        return frozenset(needed.union(back.model.digest for back in ways_back if back is not None))
+            rollbacks.append(current.rollback)
+        return frozenset(needed.union(rollback.model.digest for rollback in rollbacks if rollback is not None))
 
-    def stuck(self, now: Monotonic) -> str:
+    def stall_reason(self, now: Monotonic) -> str:
         """Return the reason why the current study is stalled while another one might run; otherwise an empty string."""
         if current := self._round_in(AggregatorPhase.COLLECTING):
-            lacks_willing = self.electorate.lacks_willing(current, current.answered, now)
-            return "too few sites are able and willing to train it" if lacks_willing else ""
-        is_late = now >= self._since + STUCK_S + self._transfer.seconds
-        is_lost = is_late and self._blocked is not None and self._search.is_vain(self.electorate.live_peers)
+            lacks_willing_sites = self.membership.lacks_willing_sites(current, current.received_count, now)
+            return "too few sites are able and willing to train it" if lacks_willing_sites else ""
+        is_late = now >= self._phase_since + STALL_TIMEOUT_S + self._transfer.seconds
+        is_lost = is_late and self._blocked_plan is not None and self._fetcher.is_exhausted(self.membership.live_peers)
         return "no live node has its model" if is_lost else ""
 
     @property
     def key_id(self) -> bytes:
         """The id of the current leader key; empty while there is none."""
-        announcement = self._announcing.announcement
+        announcement = self._announcer.announcement
         return b"" if announcement is None else announcement.key_id
 
     @property
-    def roster(self) -> Cohort | None:
+    def cohort(self) -> Cohort | None:
         """The cohort whose masked updates are being collected, if any."""
         current = self._round_in(AggregatorPhase.COLLECTING)
-        return None if current is None or current.updates is None else current.updates.roster
+        return None if current is None or current.collector is None else current.collector.cohort
 
     @property
-    def waiting(self) -> actions.WaitReason:
+    def wait_reason(self) -> actions.WaitReason:
         """The condition that the aggregator is waiting for."""
         until: Monotonic | None = None
         reason = self._phase.value
         if current := self._round_in(AggregatorPhase.COLLECTING):
-            reason = current.progress + self.electorate.shortage(current, current.answered)
+            reason = current.progress + self.membership.describe_privacy_shortfall(current, current.received_count)
             until = current.deadline
-        elif current := self._round_in(AggregatorPhase.UNLOCKING):
+        elif current := self._round_in(AggregatorPhase.UNMASKING):
             until = current.deadline
         elif current := self._round_in(AggregatorPhase.REPLICATING):
-            reason, until = current.replication(self.electorate.quorum), self._announcing.proposed_again
-        elif self._announcing.announcement and (agenda := self._blocked):
-            reason, until = self._search.text(agenda, self.electorate.live_peers), self._search.at
-        elif self._phase is AggregatorPhase.RESTING:
-            until = self._pace.next_opening
-            if self._pace.is_over:
+            reason, until = current.describe_replication(self.membership.quorum), self._announcer.next_proposal_at
+        elif self._announcer.announcement and (plan := self._blocked_plan):
+            reason, until = self._fetcher.describe_wait(plan, self.membership.live_peers), self._fetcher.next_request_at
+        elif self._phase is AggregatorPhase.IDLE:
+            until = self._pacer.next_round_at
+            if self._pacer.is_stopped:
                 reason = "waiting for another node to take over"
-            elif self.agenda is None:
+            elif self.plan is None:
                 reason, until = "waiting for a study: p2pfl-node study list", None
-        return actions.WaitReason(reason, self._since, until if until is not None and math.isfinite(until) else None)
+        return actions.WaitReason(
+            reason, self._phase_since, until if until is not None and math.isfinite(until) else None
+        )
 
     # --- consensus events ---------------------------------------------------------------------------------------------
 
-    def lead(self, term: Term, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+    def start(self, term: Term, plan: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
         """Start a term as leader. All previously committed entries have been applied on this node."""
-        self._term, self._chair = term, self._chair_of(term)
-        self._handing_over = False
-        self._search.begin()
-        self._turn(agenda)
-        self._make_key(now)
+        self._term, self._leader_context = term, self._new_leader_context(term)
+        self._transferring_leadership = False
+        self._fetcher.reset()
+        self._set_plan(plan)
+        self._rotate_key(now)
         return self._advance(now)
 
-    def turn_to(self, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+    def switch_study(self, plan: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
         """Switch to another study, or to none, abandoning any open round.
 
         Call only while ``can_switch_study`` holds, or when the leader's proposal is void because its study was deleted.
         """
-        is_given_up = self._current is not None
-        self._turn(agenda)
-        if is_given_up:
-            self._make_key(now)  # participants that hold receipts under the old key would not resend
+        abandons_round = self._current is not None
+        self._set_plan(plan)
+        if abandons_round:
+            self._rotate_key(now)  # participants that hold receipts under the old key would not resend
         else:
             self._enter(self._phase, now)
         return self._advance(now)
 
-    def _turn(self, agenda: RoundPlan | None) -> None:
+    def _set_plan(self, plan: RoundPlan | None) -> None:
         """Adopt a plan, and allow its round to open immediately."""
-        self.agenda = agenda
+        self.plan = plan
         self._current = self.rollback = None
-        self._pace.begin()
-        if agenda is not None:
-            self._pace.interval_s = agenda.study.rounds.interval_s
-            self.electorate.study = agenda.study
-            self._transfer.learn(agenda.first.model_bytes)
+        self._pacer.start()
+        if plan is not None:
+            self._pacer.interval_s = plan.study.rounds.interval_s
+            self.membership.study = plan.study
+            self._transfer.observe_size(plan.initial.model_bytes)
 
     def stop(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Abandon all work in progress and become inactive, because this node has lost leadership (invariant 6)."""
-        self.agenda = self._current = self.rollback = self._announcing.announcement = None
-        self._handing_over = False
+        self.plan = self._current = self.rollback = self._announcer.announcement = None
+        self._transferring_leadership = False
         self._enter(AggregatorPhase.INACTIVE, now)
         return self._advance(now)
 
-    def committed(self, model: GlobalModel, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_model_committed(
+        self, model: GlobalModel, plan: RoundPlan | None, now: Monotonic
+    ) -> list[actions.AggregatorAction]:
         """Handle the commit of a global model or a final evaluation. ``plan`` describes the next round.
 
         While this node is the leader, only its own proposals can be committed.
         """
-        self._pace.committed()
-        before = self.agenda
+        self._pacer.on_committed()
+        previous_plan = self.plan
         if self._phase is not AggregatorPhase.INACTIVE:
-            if agenda is None or agenda.study.name != model.study:
-                self._turn(agenda)
-            elif agenda.kind == "judge" or (before is not None and before.kind == "describe"):
+            if plan is None or plan.study.name != model.study:
+                self._set_plan(plan)
+            elif plan.kind == "judge" or (previous_plan is not None and previous_plan.kind == "describe"):
                 # Skip the interval: the next study waits for the final evaluation, and training follows the statistics
                 # round immediately.
-                self._pace.begin()
-            self.agenda, self._current = agenda, None
+                self._pacer.start()
+            self.plan, self._current = plan, None
             if model.rolled_back_to is not None:
                 self.rollback = None
-            self._enter(AggregatorPhase.RESTING, now)
-            if self._announcing.round_done() and not self._handing_over:
-                self._make_key(now)
+            self._enter(AggregatorPhase.IDLE, now)
+            if self._announcer.record_round() and not self._transferring_leadership:
+                self._rotate_key(now)
         return self._advance(now)
 
-    def locked(self, agenda: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_sum_committed(self, plan: RoundPlan | None, now: Monotonic) -> list[actions.AggregatorAction]:
         """Handle the commit of a round's masked sum, which must be unmasked next, whichever leader proposed it."""
         if self._phase is not AggregatorPhase.INACTIVE:
-            self.agenda, self._current = agenda, None
-            self._enter(AggregatorPhase.RESTING, now)
+            self.plan, self._current = plan, None
+            self._enter(AggregatorPhase.IDLE, now)
         return self._advance(now)
 
-    def members_changed(
-        self, members: frozenset[NodeName], now: Monotonic, liars: int = 0
+    def on_members_changed(
+        self, members: frozenset[NodeName], now: Monotonic, byzantine: int = 0
     ) -> list[actions.AggregatorAction]:
         """Handle a change of the voting members. Removed members are neither counted nor waited for."""
-        self.electorate.set_members(members, liars)
+        self.membership.set_members(members, byzantine)
         if self._current is not None:
-            self._current.absent = {node: why for node, why in self._current.absent.items() if node in members}
+            self._current.absent = {node: absence for node, absence in self._current.absent.items() if node in members}
             self._current.stored_by &= members
         return self._advance(now)
 
-    def proposal_refused(self, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_proposal_rejected(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Schedule a retry after consensus rejected a proposal (during a leader change, or after a disk failure)."""
         if self._phase is AggregatorPhase.COMMITTING:
             self._enter(AggregatorPhase.REPLICATING, now)
         return self._advance(now, may_propose=False)
 
-    def hand_over(self, now: Monotonic) -> list[actions.AggregatorAction]:
+    def begin_leadership_transfer(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Stop opening rounds, and emit ``ReleaseLeadership`` once no commit is in progress.
 
         An open round is suspended: the participants keep their updates for the next leader (invariant 5).
         """
-        self._handing_over = True
+        self._transferring_leadership = True
         return self._advance(now)
 
-    def hand_over_declined(self, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_transfer_declined(self, now: Monotonic) -> list[actions.AggregatorAction]:
         """Resume as leader with a new key, because consensus has no transferee (a single-node cluster).
 
         Participants that hold receipts for the suspended round under the old key would not resend their updates.
         """
-        if self._phase is AggregatorPhase.RESTING:
-            self._lead_on(now)
+        if self._phase is AggregatorPhase.IDLE:
+            self._reopen_round(now)
         return self._advance(now)
 
-    def _lead_on(self, now: Monotonic) -> None:
+    def _reopen_round(self, now: Monotonic) -> None:
         """Reopen the suspended round under a new key, after a backoff if it has failed on this node."""
-        self._pace.lead_on()
-        self._make_key(now)
+        self._pacer.resume()
+        self._rotate_key(now)
 
     def roll_back(
         self, target: GlobalModel, now: Monotonic, request: RequestId | None = None
@@ -263,113 +273,117 @@ class Aggregator:
         The rollback replaces the open or next round; a round whose model is already being produced is committed first.
         Once the rollback is committed, participants discard their updates for the replaced round, whose base is stale.
         """
-        self.rollback = RollbackTarget(target, ASKED_FOR, request)
+        self.rollback = RollbackTarget(target, OPERATOR_ROLLBACK_REASON, request)
         return self._advance(now)
 
     # --- I/O events ---------------------------------------------------------------------------------------------------
 
-    def key_ready(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_key_ready(
+        self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic
+    ) -> list[actions.AggregatorAction]:
         """Handle the completion of ``GenerateLeaderKey``."""
         if term == self._term and self._phase is not AggregatorPhase.INACTIVE:
-            self._announcing.made(term, key_id, public_key, now)
+            self._announcer.on_key_ready(term, key_id, public_key, now)
         return self._advance(now)
 
-    def live_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_live_peers_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[actions.AggregatorAction]:
         """Update the set of live peers. A round stops waiting for a node as soon as its failure is detected."""
-        self.electorate.set_live(live)
+        self.membership.set_live(live)
         return self._advance(now)
 
-    def model_stored(self, digest: Digest, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_model_stored(self, digest: Digest, now: Monotonic) -> list[actions.AggregatorAction]:
         """Record that a model is durable on this node."""
         if self._current is not None and self._current.digest == digest:
-            self._current.stored_by |= self.electorate.me
+            self._current.stored_by |= self.membership.self_if_member
         return self._advance(now)
 
-    def models_dropped(self, digests: frozenset[Digest]) -> None:
+    def on_models_dropped(self, digests: frozenset[Digest]) -> None:
         """Record that models have left this node's disk. If the head is among them, it is fetched again."""
-        if self.agenda is not None and self.agenda.base in digests:
-            self._search.begin()
+        if self.plan is not None and self.plan.base in digests:
+            self._fetcher.reset()
         if self._current is not None and self._current.digest in digests:
             self._current.stored_by.discard(self._node)
 
-    def take(
-        self, event: CollectorEvent, now: Monotonic, *, of: tuple[Term, Round] | None = None
+    def on_collector_event(
+        self, event: CollectorEvent, now: Monotonic, *, for_round: tuple[Term, Round] | None = None
     ) -> list[actions.AggregatorAction]:
         """Pass an event to the current round's collector. It is ignored if ``for_round`` names another round."""
         current = self._current
-        updates = None if current is None else current.updates
-        if of is None or self._is_current(*of):
-            if current is None or updates is None:
-                self._actions += event.unwanted()
+        collector = None if current is None else current.collector
+        if for_round is None or self._is_current(*for_round):
+            if current is None or collector is None:
+                self._actions += event.fallback_actions()
             else:
-                self._actions += updates.take(event, now, is_open=self._phase is AggregatorPhase.COLLECTING)
+                self._actions += collector.handle_event(event, now, is_open=self._phase is AggregatorPhase.COLLECTING)
         return self._advance(now)
 
-    def aggregated(
-        self, term: Term, round_: Round, made: AggregationResult, now: Monotonic
+    def on_aggregated(
+        self, term: Term, round_: Round, result: AggregationResult, now: Monotonic
     ) -> list[actions.AggregatorAction]:
         """Handle a result that is durable on this node: a new model, a masked sum, or a restored model."""
-        current = self._round_in(AggregatorPhase.AGGREGATING) or self._round_in(AggregatorPhase.UNLOCKING)
+        current = self._round_in(AggregatorPhase.AGGREGATING) or self._round_in(AggregatorPhase.UNMASKING)
         if current is not None and self._is_current(term, round_):
-            current.judged = made.judged or current.judged
-            current.samples = made.samples
-            head = None if made.judged is None or current.is_tally else current.judged_head
-            if head is not None and (back := self._way_back(head)) is not None:
-                current.back = back
-                self._actions.append(actions.RestoreModel(self._term, round_, back.model.digest))
+            current.base_metrics = result.metrics or current.base_metrics
+            current.samples = result.samples
+            head = None if result.metrics is None or current.is_final_evaluation else current.evaluated_head
+            if head is not None and (rollback := self._rollback_for_metrics(head)) is not None:
+                current.rollback = rollback
+                self._actions.append(actions.RestoreModel(self._term, round_, rollback.model.digest))
                 self._enter(AggregatorPhase.AGGREGATING, now)
                 return self._advance(now)
-            current.digest = made.digest
+            current.digest = result.digest
             # A final evaluation repeats its base model, which is committed and therefore already on a quorum.
-            names_base = current.is_tally and not current.makes_lock
-            current.stored_by |= self.electorate.members if names_base else self.electorate.me
-            self._announcing.propose()
+            repeats_base = current.is_final_evaluation and not current.produces_masked_sum
+            current.stored_by |= self.membership.members if repeats_base else self.membership.self_if_member
+            self._announcer.reset_proposal_retry()
             self._enter(AggregatorPhase.REPLICATING, now)
         return self._advance(now)
 
-    def aggregation_failed(
+    def on_aggregation_failed(
         self, term: Term, round_: Round, reason: str, now: Monotonic
     ) -> list[actions.AggregatorAction]:
         """Transfer leadership or retry after a local failure to open, aggregate, store or evaluate a round."""
         current = self._current
         if current is None or not self._is_current(term, round_):
             return self._advance(now)
-        if self._phase is AggregatorPhase.AGGREGATING and current.back is not None:
-            text = f"can't roll back to version {current.back.model.version} on this node: {reason}"
+        if self._phase is AggregatorPhase.AGGREGATING and current.rollback is not None:
+            text = f"can't roll back to version {current.rollback.model.version} on this node: {reason}"
             self._actions.append(actions.LogMessage("error", f"{text}; choose another version: p2pfl-node model list"))
             self._current = self.rollback = None
-            self._make_key(now)  # as after every suspended round
+            self._rotate_key(now)  # as after every suspended round
         elif self._phase in (AggregatorPhase.COLLECTING, AggregatorPhase.AGGREGATING):
             self._current = None
-            self._enter(AggregatorPhase.RESTING, now)
-            pause_s = self._pace.failed(now)
-            what = "transferring leadership" if pause_s is None else f"retrying in {pause_s:.0f} s"
+            self._enter(AggregatorPhase.IDLE, now)
+            delay_s = self._pacer.on_failure(now)
+            next_step = "transferring leadership" if delay_s is None else f"retrying in {delay_s:.0f} s"
             self._actions.append(
-                actions.LogMessage("info", f"round {round_} can't be aggregated here: {reason}; {what}")
+                actions.LogMessage("info", f"round {round_} can't be aggregated here: {reason}; {next_step}")
             )
-            if pause_s is None:
-                self._handing_over = True
+            if delay_s is None:
+                self._transferring_leadership = True
             else:
-                self._lead_on(now)
+                self._reopen_round(now)
         return self._advance(now)
 
-    def sum_spoilt(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_invalid_sum(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[actions.AggregatorAction]:
         """End the round with its base model, because the committed sum does not unmask to a valid model."""
-        current = self._round_in(AggregatorPhase.UNLOCKING)
+        current = self._round_in(AggregatorPhase.UNMASKING)
         if current is not None and self._is_current(term, round_):
-            self._withhold(current, reason, now)
+            self._abandon_sum(current, reason, now)
         return self._advance(now)
 
-    def told(self, member: NodeName, message: InTheOpen, now: Monotonic) -> list[actions.AggregatorAction]:
+    def on_member_message(
+        self, member: NodeName, message: MemberMessage, now: Monotonic
+    ) -> list[actions.AggregatorAction]:
         """Record a member's status in the current round, ignoring other rounds and non-members."""
         current = self._current
-        is_ours = member in self.electorate.members and self._is_current(message.term, message.round)
-        if current is None or not is_ours:
+        is_relevant = member in self.membership.members and self._is_current(message.term, message.round)
+        if current is None or not is_relevant:
             return self._advance(now)
         if isinstance(message, ModelStoredAck):
-            current.store(member, message.digest)
+            current.record_stored(member, message.digest)
         else:
-            current.hear(member, message)
+            current.record_status(member, message)
         return self._advance(now)
 
     def tick(self, now: Monotonic) -> list[actions.AggregatorAction]:
@@ -380,159 +394,165 @@ class Aggregator:
 
     def _advance(self, now: Monotonic, *, may_propose: bool = True) -> list[actions.AggregatorAction]:
         if self._phase is not AggregatorPhase.INACTIVE:
-            if self._phase is AggregatorPhase.PREPARING and self._is_able and not self._blocked:
-                self._enter(AggregatorPhase.RESTING, now)
-            self._search_base(now)
+            if self._phase is AggregatorPhase.PREPARING and self._is_ready and not self._blocked_plan:
+                self._enter(AggregatorPhase.IDLE, now)
+            self._fetch_missing_models(now)
             self._maybe_roll_back(now)
-            if self._phase is AggregatorPhase.RESTING and self._is_able and not self._blocked:
+            if self._phase is AggregatorPhase.IDLE and self._is_ready and not self._blocked_plan:
                 self._maybe_open(now)
-            if (current := self._round_in(AggregatorPhase.UNLOCKING)) and now >= current.deadline:
+            if (current := self._round_in(AggregatorPhase.UNMASKING)) and now >= current.deadline:
                 # This text is committed to the log as the reason for a rollback, and must stay byte for byte.
-                self._withhold(current, "too few members could help to open the sum in time", now)
+                self._abandon_sum(current, "too few members could help to open the sum in time", now)
             if current := self._round_in(AggregatorPhase.COLLECTING):
                 self._collect(current, now)
             if current := self._round_in(AggregatorPhase.REPLICATING):
                 self._replicate(current, now, may_propose=may_propose)
-            self._maybe_hand_over(now)
-            if self._announcing.is_due(now):
-                self._say_again(now)
+            self._maybe_release_leadership(now)
+            if self._announcer.is_due(now):
+                self._rebroadcast_round(now)
         pending, self._actions = self._actions, []
         return pending
 
     @property
-    def _blocked(self) -> RoundPlan | None:
+    def _blocked_plan(self) -> RoundPlan | None:
         """The plan if its base model is missing on this node; otherwise None."""
-        return None if self.agenda is None or self.agenda.base in self._stored else self.agenda
+        return None if self.plan is None or self.plan.base in self._stored else self.plan
 
     @property
-    def _is_able(self) -> bool:
+    def _is_ready(self) -> bool:
         """Whether the leader has its key, and is not transferring leadership."""
-        return self._announcing.announcement is not None and not self._handing_over
+        return self._announcer.announcement is not None and not self._transferring_leadership
 
-    def _search_base(self, now: Monotonic) -> None:
+    def _fetch_missing_models(self, now: Monotonic) -> None:
         """Fetch the models that the plan needs, including any that were lost during the round."""
-        agenda = self.agenda if self._is_able else None
-        if agenda is not None and (missing := [digest for digest in agenda.needs if digest not in self._stored]):
-            self._actions += self._search.ask(agenda, missing[0], self.electorate.live_peers, now)
+        plan = self.plan if self._is_ready else None
+        if plan is not None and (missing := [digest for digest in plan.required_models if digest not in self._stored]):
+            self._actions += self._fetcher.request(plan, missing[0], self.membership.live_peers, now)
 
     def _maybe_open(self, now: Monotonic) -> None:
-        agenda = self.agenda
-        if agenda is not None and agenda.locked is not None:
-            self._current = self._opened(agenda, now)
-            self._enter(AggregatorPhase.UNLOCKING, now)
+        plan = self.plan
+        if plan is not None and plan.masked_sum is not None:
+            self._current = self._new_round(plan, now)
+            self._enter(AggregatorPhase.UNMASKING, now)
             # Voters that have lost their shares never sign the model, however often it is proposed.
-            if now >= self._first_proposals.get(agenda.locked.roster, now) + agenda.study.rounds.deadline_s:
-                self._withhold(self._current, "too few members could verify the unmasked sum in time", now)
+            if now >= self._first_proposals.get(plan.masked_sum.roster, now) + plan.study.rounds.deadline_s:
+                self._abandon_sum(self._current, "too few members could verify the unmasked sum in time", now)
             return
-        if agenda is None or now < self._pace.next_opening:
+        if plan is None or now < self._pacer.next_round_at:
             return
-        if agenda.head is None or agenda.judged is not None:
-            self._bring_back(agenda, agenda.base, now)
+        if plan.head is None or plan.known_metrics is not None:
+            self._restore_model(plan, plan.base, now)
             return
-        self._pace.opened(now)
-        self._current = current = self._opened(agenda, now)
-        current.updates = updates = self._gather(agenda, self._chair)
-        self._actions += updates.begin()
+        self._pacer.on_round_opened(now)
+        self._current = current = self._new_round(plan, now)
+        current.collector = collector = self._collector_factory(plan, self._leader_context)
+        self._actions += collector.start()
         self._enter(AggregatorPhase.COLLECTING, now)
-        if updates.is_ready:
-            self._say_again(now)
+        if collector.is_ready:
+            self._rebroadcast_round(now)
 
-    def _opened(self, agenda: RoundPlan, now: Monotonic) -> RoundState:
-        deadline = Monotonic(now + agenda.study.rounds.deadline_s)
-        return RoundState(agenda, now, deadline, missed=self._pace.missed, members=len(self.electorate.members))
+    def _new_round(self, plan: RoundPlan, now: Monotonic) -> RoundState:
+        deadline = Monotonic(now + plan.study.rounds.deadline_s)
+        return RoundState(
+            plan, now, deadline, missed_deadlines=self._pacer.missed_deadlines, members=len(self.membership.members)
+        )
 
     def _maybe_roll_back(self, now: Monotonic) -> None:
         """Abandon the open round for a requested rollback, unless leadership is being transferred."""
-        target, agenda = self.rollback, self.agenda
-        is_leaving = self._handing_over or self._pace.is_over
+        target, plan = self.rollback, self.plan
+        is_leaving = self._transferring_leadership or self._pacer.is_stopped
         # Allowed while the head is missing, too: if it is lost on all nodes, a rollback is the only way to recover.
-        waits = self._phase is AggregatorPhase.PREPARING and self._announcing.announcement is not None
-        may_begin = waits or self._phase in (AggregatorPhase.RESTING, AggregatorPhase.COLLECTING)
-        if target is not None and agenda is not None and agenda.head is not None and may_begin and not is_leaving:
-            self._bring_back(agenda, target.model.digest, now, target)
+        awaits_base = self._phase is AggregatorPhase.PREPARING and self._announcer.announcement is not None
+        may_begin = awaits_base or self._phase in (AggregatorPhase.IDLE, AggregatorPhase.COLLECTING)
+        if target is not None and plan is not None and plan.head is not None and may_begin and not is_leaving:
+            self._restore_model(plan, target.model.digest, now, target)
 
-    def _bring_back(
-        self, agenda: RoundPlan, digest: Digest, now: Monotonic, back: RollbackTarget | None = None
+    def _restore_model(
+        self, plan: RoundPlan, digest: Digest, now: Monotonic, rollback: RollbackTarget | None = None
     ) -> None:
         """Start committing an existing model in place of a round."""
-        members = len(self.electorate.members)
-        self._current = RoundState(agenda, now, now, back=back, members=members, judged=agenda.judged)
-        self._actions.append(actions.RestoreModel(self._term, agenda.round, digest))
+        members = len(self.membership.members)
+        self._current = RoundState(plan, now, now, rollback=rollback, members=members, base_metrics=plan.known_metrics)
+        self._actions.append(actions.RestoreModel(self._term, plan.round, digest))
         self._enter(AggregatorPhase.AGGREGATING, now)
 
-    def _withhold(self, current: RoundState, reason: str, now: Monotonic) -> None:
+    def _abandon_sum(self, current: RoundState, reason: str, now: Monotonic) -> None:
         """End a round with its base model. The round's updates are discarded, and are never masked again.
 
         If the round was the final evaluation, the study's last model remains unevaluated.
         """
-        agenda, back = replace(current.agenda, locked=None), None
-        if agenda.kind == "judge":
+        plan, rollback = replace(current.plan, masked_sum=None), None
+        if plan.kind == "judge":
             self._actions.append(actions.LogMessage("warning", f"the study's final model can't be evaluated: {reason}"))
-        elif agenda.head is not None:
-            back = RollbackTarget(agenda.head, reason)
-        self._bring_back(agenda, agenda.base, now, back)
+        elif plan.head is not None:
+            rollback = RollbackTarget(plan.head, reason)
+        self._restore_model(plan, plan.base, now, rollback)
 
-    def _make_key(self, now: Monotonic) -> None:
+    def _rotate_key(self, now: Monotonic) -> None:
         """Request a new leader key. No round opens until it is ready."""
-        self._actions.append(self._announcing.renew(self._term))
+        self._actions.append(self._announcer.rotate_key(self._term))
         self._enter(AggregatorPhase.PREPARING, now)
 
     def _collect(self, current: RoundState, now: Monotonic) -> None:
-        if current.updates is None:
+        if current.collector is None:
             return
-        gathered = current.updates.look(current, now)
-        self._actions += gathered.actions
-        if gathered.is_news:
-            self._say_again(now)
-        if gathered.outcome is CollectionOutcome.ENOUGH:
-            current.members = len(self.electorate.members)
-            current.missing = current.updates.missing(current)
+        result = current.collector.poll(current, now)
+        self._actions += result.actions
+        if result.should_announce:
+            self._rebroadcast_round(now)
+        if result.outcome is CollectionOutcome.ENOUGH:
+            current.members = len(self.membership.members)
+            current.missing = current.collector.missing_members(current)
             self._actions.append(actions.Aggregate(self._term, current.round))
             self._enter(AggregatorPhase.AGGREGATING, now)
-        elif gathered.outcome is CollectionOutcome.TOO_FEW:
-            self._open_anew(current, now)
+        elif result.outcome is CollectionOutcome.TOO_FEW:
+            self._on_quorum_missed(current, now)
 
-    def _open_anew(self, current: RoundState, now: Monotonic) -> None:
+    def _on_quorum_missed(self, current: RoundState, now: Monotonic) -> None:
         """Reopen a round that missed its quorum at the deadline, under new keys, so that updates are sent again.
 
         A node that lost its state can't get a second token under the old key, and the quorum may need its update.
         """
-        if (back := self._way_on(self.electorate.able(current))) is not None:
-            self._bring_back(current.agenda, back.model.digest, now, back)
+        if (rollback := self._rollback_for_cohort(self.membership.available(current))) is not None:
+            self._restore_model(current.plan, rollback.model.digest, now, rollback)
             return
-        self._actions.append(actions.LogMessage("warning", current.shortfall(self.electorate.updates_needed)))
-        self._pace.missed += 1
+        self._actions.append(
+            actions.LogMessage("warning", current.describe_missed_quorum(self.membership.updates_needed))
+        )
+        self._pacer.missed_deadlines += 1
         self._current = None
-        self._lead_on(now)
+        self._reopen_round(now)
 
     def _replicate(self, current: RoundState, now: Monotonic, *, may_propose: bool) -> None:
-        if len(current.stored_by) >= self.electorate.quorum and may_propose:
-            if current.makes_lock:
-                self._actions.append(actions.ProposeSum(current.as_locked_sum(self._term, self._node, now)))
+        if len(current.stored_by) >= self.membership.quorum and may_propose:
+            if current.produces_masked_sum:
+                self._actions.append(actions.ProposeSum(current.build_masked_sum(self._term, self._node, now)))
             else:
-                if (masked := current.agenda.locked) is not None:
+                if (masked := current.plan.masked_sum) is not None:
                     self._first_proposals = {masked.roster: self._first_proposals.get(masked.roster, now)}
-                self._actions.append(actions.Propose(current.as_global_model(self._term, self._node, now, self.key_id)))
+                self._actions.append(
+                    actions.Propose(current.build_global_model(self._term, self._node, now, self.key_id))
+                )
             self._enter(AggregatorPhase.COMMITTING, now)
-        self._actions += self._announcing.say_proposed(current, self.electorate, now)
+        self._actions += self._announcer.broadcast_proposal(current, self.membership, now)
 
-    def _maybe_hand_over(self, now: Monotonic) -> None:
-        may_leave = (
+    def _maybe_release_leadership(self, now: Monotonic) -> None:
+        interruptible_phases = (
             AggregatorPhase.PREPARING,
-            AggregatorPhase.RESTING,
+            AggregatorPhase.IDLE,
             AggregatorPhase.COLLECTING,
-            AggregatorPhase.UNLOCKING,
+            AggregatorPhase.UNMASKING,
         )
-        if self._handing_over and self._phase in may_leave:
-            self._handing_over = False
+        if self._transferring_leadership and self._phase in interruptible_phases:
+            self._transferring_leadership = False
             self._current = self.rollback = None
-            self._pace.end()
-            self._enter(AggregatorPhase.RESTING, now)
-            self._actions.append(actions.HandOver())
+            self._pacer.stop()
+            self._enter(AggregatorPhase.IDLE, now)
+            self._actions.append(actions.ReleaseLeadership())
 
-    def _chair_of(self, term: Term) -> LeaderContext:
-        announcing = self._announcing
-        return LeaderContext(announcing.cluster, self._node, term, self.electorate, self._transfer, itertools.count(1))
+    def _new_leader_context(self, term: Term) -> LeaderContext:
+        announcer = self._announcer
+        return LeaderContext(announcer.cluster, self._node, term, self.membership, self._transfer, itertools.count(1))
 
     def _round_in(self, phase: AggregatorPhase) -> RoundState | None:
         """Return the current round if the aggregator is in this phase; otherwise None."""
@@ -541,9 +561,11 @@ class Aggregator:
     def _is_current(self, term: Term, round_: Round) -> bool:
         return term == self._term and self._current is not None and self._current.round == round_
 
-    def _say_again(self, now: Monotonic) -> None:
+    def _rebroadcast_round(self, now: Monotonic) -> None:
         """Broadcast the leader key and the open round. Both announcements are idempotent."""
-        self._actions += self._announcing.say(self._round_in(AggregatorPhase.COLLECTING), self.electorate, now)
+        self._actions += self._announcer.broadcast_round(
+            self._round_in(AggregatorPhase.COLLECTING), self.membership, now
+        )
 
     def _enter(self, phase: AggregatorPhase, now: Monotonic) -> None:
-        self._phase, self._since = phase, now
+        self._phase, self._phase_since = phase, now

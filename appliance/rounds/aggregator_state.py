@@ -6,15 +6,15 @@ from typing import Literal
 
 import msgspec
 
-from appliance.common.absence import Absence, listed
+from appliance.common.absence import Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, SampleTotal
 from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange import UpdateCollector
-from appliance.rounds.members import Attendance
+from appliance.rounds.members import RoundParticipation
 
-InTheOpen = ModelStoredAck | Participation | UpdateReady
+MemberMessage = ModelStoredAck | Participation | UpdateReady
 """The round messages that a member sends under its own name. None of them links an update to its sender."""
 
 
@@ -23,12 +23,12 @@ class AggregatorPhase(Enum):
 
     INACTIVE = "inactive"
     PREPARING = "preparing its key and the base model"
-    RESTING = "idle until the next round is due"
+    IDLE = "idle until the next round is due"
     COLLECTING = "collecting updates"
     AGGREGATING = "aggregating"
     REPLICATING = "waiting for enough members to store the proposed model"
     COMMITTING = "committing"
-    UNLOCKING = "waiting for the members to unmask the sum"
+    UNMASKING = "waiting for the members to unmask the sum"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class AggregationResult:
     """
 
     digest: Digest
-    judged: Metrics | None = None
+    metrics: Metrics | None = None
     samples: SampleTotal = 0
 
 
@@ -50,12 +50,12 @@ class RollbackTarget:
     """The earlier model to restore, the reason, and the id of the operator's request if there was one."""
 
     model: GlobalModel
-    because: str
+    reason: str
     request: RequestId | None = None
 
 
 @dataclass(slots=True)
-class RoundState(Attendance):
+class RoundState(RoundParticipation):
     """The aggregator's state for one round, from its opening to its commit.
 
     Attributes:
@@ -69,67 +69,67 @@ class RoundState(Attendance):
         samples: the total number of training samples in an unmasked sum.
     """
 
-    updates: UpdateCollector | None = None
+    collector: UpdateCollector | None = None
     digest: Digest = ""
     stored_by: set[NodeName] = field(default_factory=set)
     members: int = 0
     missing: dict[NodeName, Absence] = field(default_factory=dict)
-    judged: Metrics | None = None
-    back: RollbackTarget | None = None
+    base_metrics: Metrics | None = None
+    rollback: RollbackTarget | None = None
     samples: SampleTotal = 0
 
     @property
-    def is_tally(self) -> bool:
+    def is_final_evaluation(self) -> bool:
         """Whether the round only evaluates the study's last model."""
-        return self.agenda.kind == "judge" and self.back is None
+        return self.plan.kind == "judge" and self.rollback is None
 
     @property
-    def makes_lock(self) -> bool:
+    def produces_masked_sum(self) -> bool:
         """Whether the round's result is a masked sum rather than a model."""
-        return self.agenda.is_summed and self.updates is not None
+        return self.plan.uses_secagg and self.collector is not None
 
     @property
-    def counted(self) -> int:
+    def accepted_count(self) -> int:
         """The number of accepted updates."""
-        return 0 if self.updates is None else self.updates.counted
+        return 0 if self.collector is None else self.collector.accepted_count
 
     @property
-    def answered(self) -> int:
+    def received_count(self) -> int:
         """The number of members whose update has arrived, whether it was accepted or not."""
-        return 0 if self.updates is None else self.updates.answered
+        return 0 if self.collector is None else self.collector.received_count
 
     @property
-    def judged_head(self) -> EvaluatedModel | None:
+    def evaluated_head(self) -> EvaluatedModel | None:
         """The base model with its metrics; None if no site has reported any."""
-        head, locked = self.agenda.head, self.agenda.locked
-        if head is None or self.judged is None:
+        head, masked_sum = self.plan.head, self.plan.masked_sum
+        if head is None or self.base_metrics is None:
             return None
-        absent, members = (self.missing, self.members) if locked is None else (locked.absent, locked.voters)
-        return EvaluatedModel(head.version, head.digest, self.judged, frozenset(absent), members)
+        absent, members = (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.voters)
+        return EvaluatedModel(head.version, head.digest, self.base_metrics, frozenset(absent), members)
 
     @property
     def progress(self) -> str:
         """The round's progress, for operators."""
-        text = "" if self.updates is None else self.updates.progress(self)
+        text = "" if self.collector is None else self.collector.describe_progress(self)
         if self.absent:
-            text += f"; {listed(self.absent)} can't train now"
-        if self.missed:
-            text += f", below the quorum at {self.missed} deadline{'s' if self.missed > 1 else ''}"
+            text += f"; {format_names(self.absent)} can't train now"
+        if self.missed_deadlines:
+            text += f", below the quorum at {self.missed_deadlines} deadline{'s' if self.missed_deadlines > 1 else ''}"
         return text
 
-    def shortfall(self, quorum: int) -> str:
+    def describe_missed_quorum(self, quorum: int) -> str:
         """Return the log message for a round that missed its quorum at the deadline."""
         return (
-            f"round {self.round} reached its deadline with {self.counted} of the {quorum} updates that it needs, "
+            f"round {self.round} reached its deadline with {self.accepted_count} of the {quorum} updates that it needs, "
             "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
         )
 
-    def replication(self, needed: int) -> str:
+    def describe_replication(self, needed: int) -> str:
         """Describe the progress of replication, for operators."""
-        what = "masked sum" if self.makes_lock else "proposed model"
-        return f"waiting for {needed} members to store the {what}: {len(self.stored_by)} so far"
+        subject = "masked sum" if self.produces_masked_sum else "proposed model"
+        return f"waiting for {needed} members to store the {subject}: {len(self.stored_by)} so far"
 
-    def store(self, member: NodeName, digest: Digest) -> None:
+    def record_stored(self, member: NodeName, digest: Digest) -> None:
         """Record a member's acknowledgement if it is for the proposed model."""
         if digest == self.digest:
             self.stored_by.add(member)
@@ -137,79 +137,79 @@ class RoundState(Attendance):
     @property
     def version(self) -> Version:
         """The version that the round produces; the head's version for a final evaluation, which produces none."""
-        head = self.agenda.head
-        return 0 if head is None else head.version + (0 if self.is_tally else 1)
+        head = self.plan.head
+        return 0 if head is None else head.version + (0 if self.is_final_evaluation else 1)
 
-    def as_proposed(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
+    def build_proposal(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
         """Build the leader statement that proposes the round's result."""
         kind: Literal["model", "sum", "opened", "earlier"] = "model"
-        if self.back is not None or (self.updates is None and self.agenda.locked is None):
+        if self.rollback is not None or (self.collector is None and self.plan.masked_sum is None):
             kind = "earlier"
-        elif self.agenda.is_summed:
-            kind = "sum" if self.makes_lock else "opened"
+        elif self.plan.uses_secagg:
+            kind = "sum" if self.produces_masked_sum else "opened"
         return ModelProposal(cluster, leader, term, self.round, self.version, self.digest, kind)
 
-    def as_locked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
+    def build_masked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
         """Build the log entry that must be committed before the sum can be unmasked."""
-        roster = None if self.updates is None else self.updates.roster
-        assert roster is not None  # noqa: S101 - a masked sum always has a cohort
+        cohort = None if self.collector is None else self.collector.cohort
+        assert cohort is not None  # noqa: S101 - a masked sum always has a cohort
         return MaskedSum(
-            study=roster.study,
-            round=roster.round,
+            study=cohort.study,
+            round=cohort.round,
             term=term,
             leader=leader,
-            base=roster.base,
-            roster=roster.id,
+            base=cohort.base,
+            roster=cohort.id,
             digest=self.digest,
-            members=roster.members,
-            holders=roster.holders,
-            voters=len(roster.voters),
+            members=cohort.members,
+            holders=cohort.holders,
+            voters=len(cohort.voters),
             absent=self.missing,
             duration_s=now - self.opened_at,
             epsilon=self.epsilon,
         )
 
-    def as_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
+    def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
-        agenda, back = self.agenda, self.back
-        locked = None if back else agenda.locked
-        head_epsilon = 0.0 if agenda.head is None else agenda.head.epsilon  # a rollback refunds no privacy budget
+        plan, rollback = self.plan, self.rollback
+        masked_sum = None if rollback else plan.masked_sum
+        head_epsilon = 0.0 if plan.head is None else plan.head.epsilon  # a rollback refunds no privacy budget
         model = GlobalModel(
-            study=agenda.study.name,
+            study=plan.study.name,
             version=self.version,
             round=self.round,
             term=term,
             leader=leader,
             digest=self.digest,
-            base=None if agenda.head is None else agenda.head.digest,
+            base=None if plan.head is None else plan.head.digest,
             members=self.members,
-            updates=0 if back else self.counted,
-            samples=0 if back or self.updates is None else self.updates.samples,
+            updates=0 if rollback else self.accepted_count,
+            samples=0 if rollback or self.collector is None else self.collector.samples,
             committed_at=0.0,
             duration_s=now - self.opened_at,
-            task=agenda.first.task,
-            classes=agenda.first.classes,
-            judged=self.judged,
-            absent={} if back else self.missing,
-            rolled_back_to=None if back is None else back.model.version,
-            because="" if back is None else back.because,
-            request=None if back is None else back.request,
-            key_id=key_id if self.counted and not back else b"",
-            is_tally=self.is_tally,
+            task=plan.initial.task,
+            classes=plan.initial.classes,
+            judged=self.base_metrics,
+            absent={} if rollback else self.missing,
+            rolled_back_to=None if rollback is None else rollback.model.version,
+            because="" if rollback is None else rollback.reason,
+            request=None if rollback is None else rollback.request,
+            key_id=key_id if self.accepted_count and not rollback else b"",
+            is_tally=self.is_final_evaluation,
             epsilon=max(self.epsilon, head_epsilon),
         )
-        return model if locked is None else _of_sum(model, locked, self.samples)
+        return model if masked_sum is None else _with_sum_metadata(model, masked_sum, self.samples)
 
 
-def _of_sum(model: GlobalModel, locked: MaskedSum, samples: SampleTotal) -> GlobalModel:
+def _with_sum_metadata(model: GlobalModel, masked_sum: MaskedSum, samples: SampleTotal) -> GlobalModel:
     """Complete an entry with the data of the committed masked sum, which an earlier leader may have collected."""
     return msgspec.structs.replace(
         model,
-        members=locked.voters,
-        updates=len(locked.members),
+        members=masked_sum.voters,
+        updates=len(masked_sum.members),
         samples=samples,
-        duration_s=locked.duration_s + model.duration_s,
-        absent=locked.absent,
-        roster=locked.roster,
-        epsilon=max(locked.epsilon, model.epsilon),
+        duration_s=masked_sum.duration_s + model.duration_s,
+        absent=masked_sum.absent,
+        roster=masked_sum.roster,
+        epsilon=max(masked_sum.epsilon, model.epsilon),
     )

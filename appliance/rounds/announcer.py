@@ -2,13 +2,13 @@
 
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement
-from appliance.rounds.actions import BroadcastStatement, MakeLeaderKey
+from appliance.rounds.actions import BroadcastStatement, GenerateLeaderKey
 from appliance.rounds.aggregator_state import RoundState
 from appliance.rounds.exchange import UpdateCollector
 from appliance.rounds.members import RoundMembers
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
-BEACON_S = 1.0
+ANNOUNCE_INTERVAL_S = 1.0
 """The rebroadcast interval for the key and the open round, for nodes that have just started or have lost a message."""
 
 
@@ -24,78 +24,84 @@ class Announcer:
         self.cluster = cluster
         self._node = node
         self._key_rounds = key_rounds
-        self._rounds = 0
-        self._next = Monotonic(float("-inf"))
-        self._proposed = Backoff(first_s=1.0, most_s=10.0, transfer=transfer)
+        self._rounds_with_key = 0
+        self._next_broadcast_at = Monotonic(float("-inf"))
+        self._proposal_retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
         self.announcement: LeaderKeyAnnouncement | None = None
 
-    def renew(self, term: Term) -> MakeLeaderKey:
+    def rotate_key(self, term: Term) -> GenerateLeaderKey:
         """Discard the current key and request a new one. Updates sealed to the old key are not accepted afterwards."""
         self.announcement = None
-        self._rounds = 0
-        return MakeLeaderKey(term)
+        self._rounds_with_key = 0
+        return GenerateLeaderKey(term)
 
-    def made(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> None:
+    def on_key_ready(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> None:
         """Adopt a new key, and schedule its announcement immediately."""
         self.announcement = LeaderKeyAnnouncement(
             cluster=self.cluster, leader=self._node, term=term, key_id=key_id, public_key=public_key
         )
-        self._next = now
+        self._next_broadcast_at = now
 
-    def round_done(self) -> bool:
+    def record_round(self) -> bool:
         """Count a committed round, and return whether the key is due for rotation."""
-        self._rounds += 1
-        return self._rounds >= self._key_rounds
+        self._rounds_with_key += 1
+        return self._rounds_with_key >= self._key_rounds
 
     def is_due(self, now: Monotonic) -> bool:
         """Return whether the key and the open round are due for rebroadcast."""
-        return now >= self._next
+        return now >= self._next_broadcast_at
 
-    def say(self, open_round: RoundState | None, electorate: RoundMembers, now: Monotonic) -> list[BroadcastStatement]:
+    def broadcast_round(
+        self, open_round: RoundState | None, membership: RoundMembers, now: Monotonic
+    ) -> list[BroadcastStatement]:
         """Return the broadcasts for the key, if there is one, and for the open round, if its collector is ready."""
-        self._next = Monotonic(now + BEACON_S)
+        self._next_broadcast_at = Monotonic(now + ANNOUNCE_INTERVAL_S)
         if self.announcement is None:
             return []
-        said = [BroadcastStatement(self.announcement)]
-        updates = None if open_round is None else open_round.updates
-        if open_round is not None and updates is not None and updates.is_ready:
-            said.append(BroadcastStatement(_opening(open_round, updates, self.announcement, electorate, now)))
-            if updates.roster is not None:
-                said.append(BroadcastStatement(updates.roster))
-        return said
+        broadcasts = [BroadcastStatement(self.announcement)]
+        collector = None if open_round is None else open_round.collector
+        if open_round is not None and collector is not None and collector.is_ready:
+            broadcasts.append(
+                BroadcastStatement(_build_round_announcement(open_round, collector, self.announcement, membership, now))
+            )
+            if collector.cohort is not None:
+                broadcasts.append(BroadcastStatement(collector.cohort))
+        return broadcasts
 
-    def propose(self) -> None:
+    def reset_proposal_retry(self) -> None:
         """Reset the backoff, so that a new proposal is announced immediately."""
-        self._proposed.reset()
+        self._proposal_retry.reset()
 
     @property
-    def proposed_again(self) -> Monotonic:
+    def next_proposal_at(self) -> Monotonic:
         """The time of the proposal's next rebroadcast."""
-        return self._proposed.at
+        return self._proposal_retry.next_at
 
-    def say_proposed(self, round_: RoundState, electorate: RoundMembers, now: Monotonic) -> list[BroadcastStatement]:
+    def broadcast_proposal(
+        self, round_: RoundState, membership: RoundMembers, now: Monotonic
+    ) -> list[BroadcastStatement]:
         """Send the proposal to the members that have not stored it yet, if a broadcast is due."""
-        missing = electorate.members - round_.stored_by - {self._node}
-        if self.announcement is None or not missing or not self._proposed.due(now):
+        missing = membership.members - round_.stored_by - {self._node}
+        if self.announcement is None or not missing or not self._proposal_retry.is_due(now):
             return []
-        proposed = round_.as_proposed(self.cluster, self._node, self.announcement.term)
+        proposal = round_.build_proposal(self.cluster, self._node, self.announcement.term)
         # The first broadcast carries the body, since no other member can have it yet.
-        with_body = self._proposed.tries == 0 and proposed.kind in ("model", "sum")
-        self._proposed.schedule(now)
-        return [BroadcastStatement(proposed, to=missing, with_body=with_body)]
+        with_body = self._proposal_retry.attempts == 0 and proposal.kind in ("model", "sum")
+        self._proposal_retry.record_attempt(now)
+        return [BroadcastStatement(proposal, to=missing, with_body=with_body)]
 
 
-def _opening(
+def _build_round_announcement(
     round_: RoundState,
-    updates: UpdateCollector,
+    collector: UpdateCollector,
     announcement: LeaderKeyAnnouncement,
-    electorate: RoundMembers,
+    membership: RoundMembers,
     now: Monotonic,
 ) -> RoundAnnouncement:
-    head = round_.agenda.head
+    head = round_.plan.head
     assert head is not None  # noqa: S101 - a round that collects updates has a base model
-    absent = electorate.absent(round_, head.absent)
-    unheard = (head.absent.keys() & absent.keys()) - round_.heard
+    absent = membership.absent(round_, head.absent)
+    presumed_absent = (head.absent.keys() & absent.keys()) - round_.responded
     return RoundAnnouncement(
         cluster=announcement.cluster,
         leader=announcement.leader,
@@ -105,12 +111,12 @@ def _opening(
         base=head.digest,
         study=head.study,
         key_id=announcement.key_id,
-        accepted=updates.counted,
-        expected=electorate.expected(round_, round_.answered),
-        quorum=electorate.updates_needed,
+        accepted=collector.accepted_count,
+        expected=membership.expected_updates(round_, round_.received_count),
+        quorum=membership.updates_needed,
         deadline_s=max(0.0, round_.deadline - now),
-        sealed=updates.terms,
+        sealed=collector.sealing_parameters,
         absent=absent,
-        training=tuple(sorted(electorate.training(round_) - unheard)),
-        kind=round_.agenda.kind,
+        training=tuple(sorted(membership.still_training(round_) - presumed_absent)),
+        kind=round_.plan.kind,
     )

@@ -30,7 +30,7 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
         match request:
             case AddMember():
                 self.additions.pop(request.node, None)
-                self.additions[request.node] = request.member.place
+                self.additions[request.node] = request.member.address
                 if len(self.additions) > MAX_ADDITIONS:
                     del self.additions[next(iter(self.additions))]
             case Promote():
@@ -39,10 +39,10 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
                 self.rollbacks[by] = request
 
     def on_rollback(self, request: RequestId) -> None:
-        self.rollbacks = {by: each for by, each in self.rollbacks.items() if each.request != request}
+        self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if rollback.request != request}
 
     def on_membership(self, members: Collection[NodeName], learners: Collection[NodeName]) -> None:
         """Drop the authorizations that are used up or obsolete, so that none can be used twice."""
-        self.additions = {node: place for node, place in self.additions.items() if node not in members}
+        self.additions = {node: address for node, address in self.additions.items() if node not in members}
         self.promotions = [node for node in self.promotions if node in learners]
-        self.rollbacks = {by: each for by, each in self.rollbacks.items() if by in members}
+        self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if by in members}

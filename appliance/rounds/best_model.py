@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from appliance.common.ids import Digest, NodeName, Version
-from appliance.common.metrics import LOSS, MetricSpec, by_chance
+from appliance.common.metrics import LOSS, MetricSpec, margin_of_error
 from appliance.common.model_metadata import Metrics
 
-OTHER_ROWS = 0.1
+MAX_VALIDATION_SET_DIFFERENCE = 0.1
 """Evaluations are not compared if their validation sets differ by more than this fraction."""
-RECENT = 9
+RECENT_EVALUATIONS = 9
 """The reference validation set is the most frequent one among this many latest evaluations."""
-MOST_GROUPS = 16
+MAX_GROUPS = 16
 
 
 class EvaluatedModel(Struct, frozen=True):
@@ -41,17 +41,17 @@ class EvaluatedModel(Struct, frozen=True):
     absent: frozenset[NodeName] | None = None
     members: int = 1
 
-    def has_rows_of(self, other: "EvaluatedModel") -> bool:
+    def is_comparable_to(self, other: "EvaluatedModel") -> bool:
         """Return whether both models were evaluated on nearly the same validation set."""
         fewer, more = sorted((self.metrics.samples, other.metrics.samples))
-        moved = 0.0
+        changed_sites = 0.0
         if self.absent is not None and other.absent is not None:
-            moved = len(self.absent ^ other.absent) / 2 / max(1, self.members, other.members)
-        return max(1 - fewer / max(1, more), moved) <= OTHER_ROWS
+            changed_sites = len(self.absent ^ other.absent) / 2 / max(1, self.members, other.members)
+        return max(1 - fewer / max(1, more), changed_sites) <= MAX_VALIDATION_SET_DIFFERENCE
 
 
 @dataclass(slots=True)
-class _Race:
+class _Ranking:
     """Tracks the best model by one metric.
 
     Attributes:
@@ -59,25 +59,25 @@ class _Race:
         varies: whether any two models had different values.
     """
 
-    measure: MetricSpec
+    metric: MetricSpec
     best: EvaluatedModel | None = None
-    since: int = 0
+    since_best: int = 0
     varies: bool = False
 
-    def take(self, judged: EvaluatedModel) -> None:
-        value = self.measure.value_of(judged.metrics)
+    def record(self, evaluated: EvaluatedModel) -> None:
+        value = self.metric.get_value(evaluated.metrics)
         if value is None:
             return
-        best = None if self.best is None else self.measure.value_of(self.best.metrics)
+        best = None if self.best is None else self.metric.get_value(self.best.metrics)
         if best is not None:
             self.varies = self.varies or value != best
-        self.since += 1
-        if best is None or self.measure.gain(value, best) > 0:
-            self.best, self.since = judged, 0
+        self.since_best += 1
+        if best is None or self.metric.improvement(value, best) > 0:
+            self.best, self.since_best = evaluated, 0
 
 
 @dataclass(slots=True)
-class _Rows:
+class _EvaluationGroup:
     """The models that were evaluated on nearly the same validation set.
 
     Attributes:
@@ -86,112 +86,115 @@ class _Rows:
         initial_metrics: the metrics of the study's untrained initial model.
     """
 
-    example: EvaluatedModel
-    watched: _Race
-    by_loss: _Race = field(default_factory=lambda: _Race(LOSS))
-    beats_guessing: bool = False
-    began: Metrics | None = None
+    representative: EvaluatedModel
+    by_monitored: _Ranking
+    by_loss: _Ranking = field(default_factory=lambda: _Ranking(LOSS))
+    beats_baseline: bool = False
+    initial_metrics: Metrics | None = None
 
-    def take(self, judged: EvaluatedModel) -> None:
-        self.watched.take(judged)
-        self.by_loss.take(judged)
-        metrics = judged.metrics
+    def record(self, evaluated: EvaluatedModel) -> None:
+        self.by_monitored.record(evaluated)
+        self.by_loss.record(evaluated)
+        metrics = evaluated.metrics
         if metrics.usual is not None:
-            least = metrics.usual + by_chance(metrics.usual, metrics.samples)
-            self.beats_guessing = self.beats_guessing or metrics.accuracy > least
+            threshold = metrics.usual + margin_of_error(metrics.usual, metrics.samples)
+            self.beats_baseline = self.beats_baseline or metrics.accuracy > threshold
 
     @property
-    def race(self) -> _Race:
+    def ranking(self) -> _Ranking:
         """The ranking by the monitored metric if that is informative; otherwise the ranking by loss."""
-        best = self.watched.best
+        best = self.by_monitored.best
         if best is None:
             return self.by_loss
-        if self.watched.measure.name == "accuracy" and best.metrics.usual is not None:
-            return self.watched if self.beats_guessing else self.by_loss
-        return self.watched if self.watched.varies or not self.by_loss.varies else self.by_loss
+        if self.by_monitored.metric.name == "accuracy" and best.metrics.usual is not None:
+            return self.by_monitored if self.beats_baseline else self.by_loss
+        return self.by_monitored if self.by_monitored.varies or not self.by_loss.varies else self.by_loss
 
 
 class BestModelTracker:
     """Tracks a study's best model. Evaluations must be recorded in commit order."""
 
-    def __init__(self, watch: MetricSpec) -> None:
-        self._watch = watch
-        self._begin()
+    def __init__(self, monitored: MetricSpec) -> None:
+        self._monitored = monitored
+        self._reset()
 
-    def _begin(self) -> None:
-        self._groups: list[_Rows] = []
-        self._recent: deque[int] = deque(maxlen=RECENT)
-        self._usual = 0
-        self._known: dict[Digest, tuple[EvaluatedModel, bool]] = {}
-        self._returned: set[Digest] = set()
-
-    @property
-    def _race(self) -> _Race:
-        return self._groups[self._usual].race if self._groups else _Race(self._watch)
+    def _reset(self) -> None:
+        self._groups: list[_EvaluationGroup] = []
+        self._recent: deque[int] = deque(maxlen=RECENT_EVALUATIONS)
+        self._reference_group = 0
+        self._evaluations: dict[Digest, tuple[EvaluatedModel, bool]] = {}
+        self._rollback_targets: set[Digest] = set()
 
     @property
-    def measure(self) -> MetricSpec:
+    def _ranking(self) -> _Ranking:
+        return self._groups[self._reference_group].ranking if self._groups else _Ranking(self._monitored)
+
+    @property
+    def metric(self) -> MetricSpec:
         """The metric by which the models are currently compared."""
-        return self._race.measure
+        return self._ranking.metric
 
     @property
-    def judged(self) -> EvaluatedModel | None:
+    def best(self) -> EvaluatedModel | None:
         """The best model; None until a trained model has been evaluated."""
-        return self._race.best
+        return self._ranking.best
 
     @property
-    def since(self) -> int:
+    def since_best(self) -> int:
         """The number of evaluations since the best one, on the same validation set."""
-        return self._race.since
+        return self._ranking.since_best
 
-    def known(self, digest: Digest) -> Metrics | None:
+    def get_metrics(self, digest: Digest) -> Metrics | None:
         """Return a model's recorded metrics; None if it has not been evaluated."""
-        found = self._known.get(digest)
-        return None if found is None else found[0].metrics
+        evaluation = self._evaluations.get(digest)
+        return None if evaluation is None else evaluation[0].metrics
 
-    def take(self, judged: EvaluatedModel, *, is_trained: bool) -> None:
+    def record(self, evaluated: EvaluatedModel, *, is_trained: bool) -> None:
         """Record an evaluation. ``is_trained`` is False for an untrained initial model."""
-        place = next((place for place, rows in enumerate(self._groups) if judged.has_rows_of(rows.example)), None)
-        if place is None:
-            self._groups.append(_Rows(judged, _Race(self._watch)))
-            place = len(self._groups) - 1
-        rows = self._groups[place]
-        if judged.digest in self._known:
-            rows.watched.since += 1  # evaluating the same model again is not an improvement
-            rows.by_loss.since += 1
+        index = next(
+            (index for index, group in enumerate(self._groups) if evaluated.is_comparable_to(group.representative)),
+            None,
+        )
+        if index is None:
+            self._groups.append(_EvaluationGroup(evaluated, _Ranking(self._monitored)))
+            index = len(self._groups) - 1
+        group = self._groups[index]
+        if evaluated.digest in self._evaluations:
+            group.by_monitored.since_best += 1  # evaluating the same model again is not an improvement
+            group.by_loss.since_best += 1
         elif is_trained:
-            rows.take(judged)
+            group.record(evaluated)
         else:
-            rows.began = rows.began or judged.metrics
-        self._known.setdefault(judged.digest, (judged, is_trained))
-        self._recent.append(place)
-        often = Counter(self._recent)
-        if often[place] > often[self._usual]:
-            self._usual = place
-        self._forget_rows()
+            group.initial_metrics = group.initial_metrics or evaluated.metrics
+        self._evaluations.setdefault(evaluated.digest, (evaluated, is_trained))
+        self._recent.append(index)
+        frequency = Counter(self._recent)
+        if frequency[index] > frequency[self._reference_group]:
+            self._reference_group = index
+        self._prune_groups()
 
-    def _forget_rows(self) -> None:
+    def _prune_groups(self) -> None:
         """Drop the groups without a recent evaluation once there are too many."""
-        if len(self._groups) <= MOST_GROUPS:
+        if len(self._groups) <= MAX_GROUPS:
             return
-        kept = sorted({*self._recent, self._usual})
-        places = {before: now for now, before in enumerate(kept)}
-        self._groups = [self._groups[place] for place in kept]
-        self._recent = deque((places[place] for place in self._recent), maxlen=RECENT)
-        self._usual = places[self._usual]
+        retained = sorted({*self._recent, self._reference_group})
+        new_indices = {old_index: new_index for new_index, old_index in enumerate(retained)}
+        self._groups = [self._groups[index] for index in retained]
+        self._recent = deque((new_indices[index] for index in self._recent), maxlen=RECENT_EVALUATIONS)
+        self._reference_group = new_indices[self._reference_group]
 
-    def returned(self, digest: Digest) -> None:
+    def on_automatic_rollback(self, digest: Digest) -> None:
         """Record an automatic rollback. Each model is the target of at most one."""
-        self._returned.add(digest)
+        self._rollback_targets.add(digest)
 
-    def chosen(self, digest: Digest) -> None:
+    def on_operator_rollback(self, digest: Digest) -> None:
         """Record an operator's rollback, which removes all other models from the candidates."""
-        known = self._known.get(digest)
-        self._begin()
-        if known is not None:
-            self.take(known[0], is_trained=known[1])
+        evaluation = self._evaluations.get(digest)
+        self._reset()
+        if evaluation is not None:
+            self.record(evaluation[0], is_trained=evaluation[1])
 
-    def fallen(self, head: EvaluatedModel, most_drop: float) -> str:
+    def rollback_reason(self, head: EvaluatedModel, max_drop: float) -> str:
         """Return the reason to roll back from the head to the best model; empty if no rollback is due.
 
         The cluster never rolls back twice to the same model. A drop in a proportion, such as the accuracy, is tolerated
@@ -199,28 +202,32 @@ class BestModelTracker:
         """
         # The returned text is committed to the log as ``GlobalModel.because``, and validators recompute and compare it,
         # including those of other releases. It must stay byte for byte.
-        groups = self._groups if head.absent is not None else self._groups[self._usual : self._usual + 1]
-        rows = next((rows for rows in groups if head.has_rows_of(rows.example)), None)
-        best = None if rows is None else rows.race.best
-        if rows is None or best is None or best is not self.judged or most_drop >= 1:
+        groups = (
+            self._groups if head.absent is not None else self._groups[self._reference_group : self._reference_group + 1]
+        )
+        group = next((group for group in groups if head.is_comparable_to(group.representative)), None)
+        best = None if group is None else group.ranking.best
+        if group is None or best is None or best is not self.best or max_drop >= 1:
             return ""
-        if best.digest == head.digest or best.digest in self._returned:
+        if best.digest == head.digest or best.digest in self._rollback_targets:
             return ""
-        measure = rows.race.measure
-        was, present = measure.value_of(best.metrics), measure.value_of(head.metrics)
-        if was is None or present is None:
+        metric = group.ranking.metric
+        best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
+        if best_value is None or head_value is None:
             return ""
-        text = f"{measure.name} went from {was:.4g} (version {best.version}) to {present:.4g} (version {head.version})"
-        if not measure.is_share:
-            began = None if rows.began is None else measure.value_of(rows.began)
-            is_lost = began is not None and measure.gain(present, began) <= 0 < measure.gain(was, began)
-            return f"{text}, which is no better than at the study's beginning" if is_lost else ""
-        noise = 2**0.5 * by_chance(was, _rarest(best.metrics))
-        if was - present <= most_drop + noise or head.metrics.loss <= best.metrics.loss:
+        text = f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version {head.version})"
+        if not metric.is_proportion:
+            initial_value = None if group.initial_metrics is None else metric.get_value(group.initial_metrics)
+            lost_all_progress = initial_value is not None and metric.improvement(
+                head_value, initial_value
+            ) <= 0 < metric.improvement(best_value, initial_value)
+            return f"{text}, which is no better than at the study's beginning" if lost_all_progress else ""
+        noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best.metrics))
+        if best_value - head_value <= max_drop + noise or head.metrics.loss <= best.metrics.loss:
             return ""
-        return f"{text}, by more than aggregation.most_drop = {most_drop:g}"
+        return f"{text}, by more than aggregation.most_drop = {max_drop:g}"
 
 
-def _rarest(metrics: Metrics) -> float:
+def _effective_sample_size(metrics: Metrics) -> float:
     """Return the effective sample size, which shrinks with class imbalance: rare classes dominate most metrics."""
     return metrics.samples * (1.0 if metrics.usual is None else min(1.0, 2 * (1 - metrics.usual)))

@@ -16,12 +16,12 @@ from appliance.common.study import Study
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction, ParticipantAction
-from appliance.rounds.members import Attendance, RoundMembers
+from appliance.rounds.members import RoundMembers, RoundParticipation
 from appliance.rounds.participant_state import ParticipantPhase
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
-LAST_CALL_S = 5.0
+DELIVERY_MARGIN_S = 5.0
 """The time reserved before a round's deadline for delivering the updates that are ready."""
 
 
@@ -36,7 +36,7 @@ class LeaderContext:
     cluster: str
     node: NodeName
     term: Term
-    electorate: RoundMembers
+    membership: RoundMembers
     transfer: TransferTimeEstimate
     attempts: Iterator[int]
 
@@ -44,7 +44,7 @@ class LeaderContext:
 class CollectorEvent:
     """Base class of the exchange-specific events for an ``UpdateCollector``."""
 
-    def unwanted(self) -> list[AggregatorAction]:
+    def fallback_actions(self) -> list[AggregatorAction]:
         """Return the actions to execute if the event arrives while there is no collector."""
         return []
 
@@ -67,7 +67,7 @@ class CollectionResult:
     """
 
     outcome: CollectionOutcome = CollectionOutcome.WAITING
-    is_news: bool = False
+    should_announce: bool = False
     actions: Sequence[AggregatorAction] = ()
 
 
@@ -79,49 +79,49 @@ class UpdateCollector(Protocol):
         """Whether the round can be announced."""
 
     @property
-    def terms(self) -> SealingParameters | None:
+    def sealing_parameters(self) -> SealingParameters | None:
         """The parameters to announce for the sealed exchange; None with secure aggregation."""
 
     @property
-    def roster(self) -> Cohort | None:
+    def cohort(self) -> Cohort | None:
         """The cohort whose masked updates are being collected, if any."""
 
     @property
-    def counted(self) -> int:
+    def accepted_count(self) -> int:
         """The number of accepted updates."""
 
     @property
-    def answered(self) -> int:
+    def received_count(self) -> int:
         """The number of members whose update has arrived, whether it was accepted or not."""
 
     @property
     def samples(self) -> SampleTotal:
         """The total number of training samples of the accepted updates, if known."""
 
-    def begin(self) -> list[AggregatorAction]:
+    def start(self) -> list[AggregatorAction]:
         """Return the actions that start the collection."""
 
-    def take(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
+    def handle_event(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
         """Handle an event of this exchange. ``is_open`` indicates whether the round still accepts updates."""
 
-    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
+    def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Perform any steps that are due, and return the state of the collection."""
 
-    def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
+    def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members that would have no update if the round closed now, with their reasons."""
 
-    def progress(self, round_: Attendance) -> str:
+    def describe_progress(self, round_: RoundParticipation) -> str:
         """Describe the progress of the collection, for operators."""
 
 
 class CollectorFactory(Protocol):
     """Creates the collector for a study's next round."""
 
-    def __call__(self, agenda: RoundPlan, chair: LeaderContext, /) -> UpdateCollector:
+    def __call__(self, plan: RoundPlan, leader: LeaderContext, /) -> UpdateCollector:
         """Return a collector for the exchange that the plan's study uses."""
 
 
-ANSWER_S = 3.0
+REPLY_TIMEOUT_S = 3.0
 """The initial timeout for a reply from the leader."""
 
 
@@ -140,7 +140,7 @@ class FinishedUpdate:
 class OpenRound:
     """The latest announcement of the open round, with its deadline on the local clock."""
 
-    opening: RoundAnnouncement
+    announcement: RoundAnnouncement
     deadline: Monotonic
 
 
@@ -152,7 +152,7 @@ class SubmitterEvent:
 class SubmissionResult:
     """The participant's phase after ``UpdateSubmitter.submit``, and the actions to execute."""
 
-    step: ParticipantPhase
+    phase: ParticipantPhase
     actions: list[ParticipantAction] = field(default_factory=list)
 
 
@@ -160,26 +160,26 @@ class UpdateSubmitter(Protocol):
     """The participant's side of an exchange: submits a finished update to the open round."""
 
     @property
-    def reads_bodies(self) -> bool:
+    def can_decrypt_proposal(self) -> bool:
         """Whether this node can decrypt the body attached to a ``ModelProposal``."""
 
-    def learn(self, study: Study, /) -> None:
+    def set_study(self, study: Study, /) -> None:
         """Set the study to which the open round belongs."""
 
     def reset(self) -> None:
         """Clear the submission state, after a leader change or when the pending update is discarded."""
 
-    def prepare(self, opening: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
+    def prepare(self, announcement: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
         """Obtain what the submission will need. Called repeatedly once the round opens, independently of training."""
 
-    def needs_base(self, opening: RoundAnnouncement) -> bool:
+    def needs_base(self, announcement: RoundAnnouncement) -> bool:
         """Return whether submitting the update requires the base model on this node."""
 
-    def give(self, kept: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
+    def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """Perform any steps that are due to submit the pending update to the open round."""
 
-    def take(self, event: SubmitterEvent, kept: FinishedUpdate | None, /) -> list[ParticipantAction]:
+    def handle_event(self, event: SubmitterEvent, pending: FinishedUpdate | None, /) -> list[ParticipantAction]:
         """Handle an event of this exchange."""
 
-    def waiting(self, step: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
+    def wait_reason(self, phase: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
         """Return the wait reason and the timeout for a phase of this exchange."""

@@ -9,9 +9,9 @@ from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Models
 from appliance.rounds.best_model import BestModelTracker, EvaluatedModel
 
-KEPT = 10_000
+RETAINED_ENTRIES = 10_000
 """The number of entries retained: a week at one model per minute. It bounds memory use and snapshot size."""
-MOST = KEPT + 1000
+MAX_ENTRIES = RETAINED_ENTRIES + 1000
 """The length at which the lineage is trimmed to ``RETAINED_ENTRIES``, in one batch."""
 _HOUR_S, _DAY_S = 3600, 86_400
 
@@ -24,49 +24,51 @@ class Lineage:
     round therefore can't fork it.
     """
 
-    def __init__(self, models: Iterable[GlobalModel] = (), measure: MetricSpec = ACCURACY, *, fresh: int = 1) -> None:
+    def __init__(
+        self, models: Iterable[GlobalModel] = (), metric: MetricSpec = ACCURACY, *, untrained_versions: int = 1
+    ) -> None:
         """Restore a lineage from the ``entries`` of another one.
 
         Args:
             metric: the metric by which models are compared.
             untrained_versions: the number of initial versions that are untrained.
         """
-        found = list(models)
-        self._tally = found.pop() if found and found[-1].is_tally else None
-        self._models = found
-        self._measure = measure
-        self._fresh = fresh
-        self._kept: tuple[Models, frozenset[Digest]] | None = None
-        self._compare_all()
+        entries = list(models)
+        self._final_evaluation = entries.pop() if entries and entries[-1].is_tally else None
+        self._models = entries
+        self._metric = metric
+        self._untrained_versions = untrained_versions
+        self._retained_cache: tuple[Models, frozenset[Digest]] | None = None
+        self._rebuild_tracker()
 
-    def _compare_all(self) -> None:
-        self.race = BestModelTracker(self._measure)
+    def _rebuild_tracker(self) -> None:
+        self.tracker = BestModelTracker(self._metric)
         """Tracks the best model, and the number of evaluations since."""
-        self._newest: tuple[GlobalModel, Metrics] | None = None
+        self._last_evaluated: tuple[GlobalModel, Metrics] | None = None
         self._untrained: set[Digest] = set()
-        for model, after in pairwise(self.entries):
-            self._compare(model, after)
+        for model, successor in pairwise(self.entries):
+            self._track(model, successor)
 
-    def _compare(self, model: GlobalModel, after: GlobalModel) -> None:
+    def _track(self, model: GlobalModel, successor: GlobalModel) -> None:
         """Record the evaluation of ``model`` that ``successor`` carries, and the rollback if ``successor`` is one."""
-        if model.version < self._fresh:
+        if model.version < self._untrained_versions:
             self._untrained.add(model.digest)
-        if after.judged is not None:
-            self._newest = model, after.judged
-            absent = frozenset(after.absent) if after.updates else None
-            judged = EvaluatedModel(model.version, model.digest, after.judged, absent, after.members)
-            self.race.take(judged, is_trained=model.digest not in self._untrained)
-        if after.rolled_back_to is not None and after.request is not None:
-            self.race.chosen(after.digest)
-        elif after.rolled_back_to is not None and after.digest != after.base:
-            self.race.returned(after.digest)
+        if successor.judged is not None:
+            self._last_evaluated = model, successor.judged
+            absent = frozenset(successor.absent) if successor.updates else None
+            evaluated = EvaluatedModel(model.version, model.digest, successor.judged, absent, successor.members)
+            self.tracker.record(evaluated, is_trained=model.digest not in self._untrained)
+        if successor.rolled_back_to is not None and successor.request is not None:
+            self.tracker.on_operator_rollback(successor.digest)
+        elif successor.rolled_back_to is not None and successor.digest != successor.base:
+            self.tracker.on_automatic_rollback(successor.digest)
 
     @property
     def best(self) -> tuple[GlobalModel, Metrics] | None:
         """The best model and its metrics; None until a trained model has been evaluated."""
-        found = self.race.judged
-        model = None if found is None else self.at(found.version)
-        return None if found is None or model is None else (model, found.metrics)
+        evaluated = self.tracker.best
+        model = None if evaluated is None else self.get(evaluated.version)
+        return None if evaluated is None or model is None else (model, evaluated.metrics)
 
     @property
     def models(self) -> Sequence[GlobalModel]:
@@ -79,9 +81,9 @@ class Lineage:
         return self._models[-1] if self._models else None
 
     @property
-    def newest(self) -> GlobalModel | None:
+    def last_entry(self) -> GlobalModel | None:
         """The newest entry: the final evaluation if there is one, otherwise the head."""
-        return self._tally or self.head
+        return self._final_evaluation or self.head
 
     @property
     def next_version(self) -> Version:
@@ -90,68 +92,68 @@ class Lineage:
     @property
     def entries(self) -> list[GlobalModel]:
         """All entries needed to restore this lineage: the models, and the final evaluation if there is one."""
-        return [*self._models, *(() if self._tally is None else (self._tally,))]
+        return [*self._models, *(() if self._final_evaluation is None else (self._final_evaluation,))]
 
     @property
-    def judged(self) -> tuple[GlobalModel, Metrics] | None:
+    def last_evaluated(self) -> tuple[GlobalModel, Metrics] | None:
         """The most recently evaluated model and its metrics."""
-        return self._newest
+        return self._last_evaluated
 
-    def at(self, version: Version) -> GlobalModel | None:
+    def get(self, version: Version) -> GlobalModel | None:
         """Return a version's entry; None if it has been trimmed, or does not exist yet."""
-        place = version - self._models[0].version if self._models else -1
-        return self._models[place] if 0 <= place < len(self._models) else None
+        index = version - self._models[0].version if self._models else -1
+        return self._models[index] if 0 <= index < len(self._models) else None
 
-    def kept(self, rule: Models) -> frozenset[Digest]:
+    def retained_models(self, policy: Models) -> frozenset[Digest]:
         """Return the models to retain on disk: the best one, the most recent ones, and one per hour and per day.
 
         Only hours and days in which a model was committed count. A leader with a wrong clock can therefore add a model
         to the retained set, but can't cause the others to be deleted.
         """
-        if self._kept is not None and self._kept[0] == rule:
-            return self._kept[1]
+        if self._retained_cache is not None and self._retained_cache[0] == policy:
+            return self._retained_cache[1]
         newest: dict[Digest, None] = {}
         hours: dict[int, Digest] = {}
         days: dict[int, Digest] = {}
         for model in reversed(self._models):
-            if len(newest) < rule.keep:
+            if len(newest) < policy.keep:
                 newest[model.digest] = None
-            if len(hours) < rule.hourly:
+            if len(hours) < policy.hourly:
                 hours.setdefault(int(model.committed_at // _HOUR_S), model.digest)
-            if len(days) < rule.daily:
+            if len(days) < policy.daily:
                 days.setdefault(int(model.committed_at // _DAY_S), model.digest)
         best = () if self.best is None else (self.best[0].digest,)
-        self._kept = rule, frozenset((*newest, *hours.values(), *days.values(), *best))
-        return self._kept[1]
+        self._retained_cache = policy, frozenset((*newest, *hours.values(), *days.values(), *best))
+        return self._retained_cache[1]
 
     def apply(self, model: GlobalModel) -> bool:
         """Apply a committed model or final evaluation if it extends the head, and return whether it does.
 
         An entry that does not extend the head comes from a leader that was deposed while its proposal was in flight.
         """
-        if not self._is_next(model):
+        if not self._extends_head(model):
             return False
         if self.head is not None:
-            self._compare(self.head, model)
+            self._track(self.head, model)
         if model.is_tally:
-            self._tally = model
+            self._final_evaluation = model
         else:
             self._models.append(model)
-        if len(self._models) >= MOST:
-            del self._models[:-KEPT]
-            self._compare_all()  # gives the same state as on a node that restores these entries from a snapshot
-        self._kept = None
+        if len(self._models) >= MAX_ENTRIES:
+            del self._models[:-RETAINED_ENTRIES]
+            self._rebuild_tracker()  # gives the same state as on a node that restores these entries from a snapshot
+        self._retained_cache = None
         return True
 
-    def _is_next(self, model: GlobalModel) -> bool:
+    def _extends_head(self, model: GlobalModel) -> bool:
         head = self.head
         base = None if head is None else head.digest
-        if self._tally is not None or model.base != base:
+        if self._final_evaluation is not None or model.base != base:
             return False  # no entry can follow the final evaluation
         if model.is_tally:
             return head is not None and (model.version, model.digest) == (head.version, head.digest)
         if model.rolled_back_to is not None:
-            target = self.at(model.rolled_back_to)
+            target = self.get(model.rolled_back_to)
             if target is None or target.digest != model.digest:
                 return False
         return model.version == self.next_version

@@ -16,16 +16,16 @@ class ParticipantPhase(Enum):
     NO_LEADER = "waiting for a leader"
     NO_ROUND = "waiting for a round to open"
     FETCHING = "waiting for the base model"
-    UNTENDED = "waiting for this site's trainer"
+    NO_TRAINER = "waiting for this site's trainer"
     TRAINING = "training"
-    TOKENLESS = "waiting for the leader's token"
+    AWAITING_TOKEN = "waiting for the leader's token"  # noqa: S105
     FINISHED = "waiting for the others to finish training"
     DELIVERING = "waiting for a receipt"
     DELIVERED = "waiting for the round to close"
-    SUMMED = "waiting for all masked updates to be summed"
-    REFUSED = "update rejected, waiting for the next round"
+    AWAITING_SUM = "waiting for all masked updates to be summed"
+    REJECTED = "update rejected, waiting for the next round"
     FAILED = "can't train now, waiting to retry"
-    CLOSED = "waiting for the training hours"
+    OUTSIDE_HOURS = "waiting for the training hours"
     EXCLUDED = "not taking part"
 
 
@@ -41,7 +41,7 @@ class OutsideTrainingHours:
         until: the same time on the monotonic clock.
     """
 
-    opens: str
+    next_start: str
     until: Monotonic
 
 
@@ -54,7 +54,7 @@ class TrainerStatus:
         reason: an explanation and a remedy for this site's operator.
     """
 
-    missing: Absence | None = None
+    absence: Absence | None = None
     reason: str = ""
 
 
@@ -63,46 +63,50 @@ class ActiveTraining:
 
     def __init__(self) -> None:
         """Start idle, with training allowed."""
-        self.what: tuple[Round, Digest, StudyName] | None = None
+        self.job: tuple[Round, Digest, StudyName] | None = None
         """The round, base model and study of the running job; None while idle."""
-        self.closed: OutsideTrainingHours | None = None
+        self.outside_hours: OutsideTrainingHours | None = None
         """Set outside the training hours; otherwise None."""
-        self.missing: Absence | None = None
+        self.trainer_absence: Absence | None = None
         """The reason why this site's trainer can't train; None if it can."""
-        self.retry = Backoff(first_s=FAILURE_RETRY_S, most_s=60.0)
+        self.retry = Backoff(initial_s=FAILURE_RETRY_S, max_s=60.0)
         """The backoff for retrying a failed job."""
-        self._told: StopTraining | PauseTraining | None = None
+        self._interruption: StopTraining | PauseTraining | None = None
 
-    def begin(self, opening: RoundAnnouncement) -> Train:
+    def start(self, announcement: RoundAnnouncement) -> Train:
         """Start a job for the announced round, and return its action."""
-        self.what, self._told = _what(opening), None
-        return Train(opening.round, opening.base, opening.study, opening.kind)
+        self.job, self._interruption = _job_key(announcement), None
+        return Train(announcement.round, announcement.base, announcement.study, announcement.kind)
 
     def end(self) -> None:
         """Record that the job has finished, failed or stopped."""
-        self.what = None
+        self.job = None
 
-    def ending(
-        self, opening: RoundAnnouncement | None, committed: Round, *, excluded: bool
+    def check_interruption(
+        self, announcement: RoundAnnouncement | None, committed_round: Round, *, excluded: bool
     ) -> StopTraining | PauseTraining | None:
         """Return, once, the action that stops an obsolete job or pauses it at the end of the training hours.
 
         A job is obsolete once its round is committed, another round is open, or this node is excluded from the study.
         """
-        if self.what is None:
+        if self.job is None:
             return None
-        order: StopTraining | PauseTraining | None = None
-        if excluded or self.what[0] <= committed or (opening is not None and self.what != _what(opening)):
-            order = StopTraining()
-        elif self.closed is not None:
-            order = PauseTraining()
+        action: StopTraining | PauseTraining | None = None
+        if (
+            excluded
+            or self.job[0] <= committed_round
+            or (announcement is not None and self.job != _job_key(announcement))
+        ):
+            action = StopTraining()
+        elif self.outside_hours is not None:
+            action = PauseTraining()
         # A stop may follow a pause, but not the reverse.
-        if order is None or order == self._told or isinstance(self._told, StopTraining):
+        if action is None or action == self._interruption or isinstance(self._interruption, StopTraining):
             return None
-        self._told = order
-        return order
+        self._interruption = action
+        return action
 
 
-def _what(opening: RoundAnnouncement) -> tuple[Round, Digest, StudyName]:
+def _job_key(announcement: RoundAnnouncement) -> tuple[Round, Digest, StudyName]:
     # All three are needed: studies may share a model, and a round number is reused when the leader switches studies.
-    return opening.round, opening.base, opening.study
+    return announcement.round, announcement.base, announcement.study

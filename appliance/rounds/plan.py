@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,27 +25,27 @@ class RoundPlan:
     """
 
     study: Study
-    first: FirstModel
+    initial: InitialModel
     head: GlobalModel | None
     round: Round
     kind: RoundKind = "train"
-    maker: NodeName = ""
-    locked: MaskedSum | None = None
+    producer: NodeName = ""
+    masked_sum: MaskedSum | None = None
     refused: frozenset[NodeName] = frozenset()
-    judged: Metrics | None = None
-    sites: tuple[NodeName, ...] | None = None
+    known_metrics: Metrics | None = None
+    required_cohort: tuple[NodeName, ...] | None = None
 
     @property
     def base(self) -> Digest:
         """The digest of the next round's base model."""
-        return self.first.digest if self.head is None else self.head.digest
+        return self.initial.digest if self.head is None else self.head.digest
 
     @property
-    def needs(self) -> tuple[Digest, ...]:
+    def required_models(self) -> tuple[Digest, ...]:
         """The digests of the base model and of any masked sum, which the leader needs on disk to proceed."""
-        return (self.base,) if self.locked is None else (self.base, self.locked.digest)
+        return (self.base,) if self.masked_sum is None else (self.base, self.masked_sum.digest)
 
     @property
-    def is_summed(self) -> bool:
+    def uses_secagg(self) -> bool:
         """Whether the study uses secure aggregation."""
         return self.study.privacy.exchange == "sum"

@@ -21,9 +21,9 @@ from appliance.rounds.plan import RoundPlan
 from appliance.rounds.studies import Studies, StudyState
 from appliance.rounds.timing import Backoff, TransferTimeEstimate
 
-PUT_OFF_S = 60.0
+DEFER_S = 60.0
 """The time for which a stalled study is deferred in favour of others."""
-AHEAD_S = 20.0
+PREFETCH_INTERVAL_S = 20.0
 """A node prefetches once per round, and again at this interval during a long round.
 
 The leader limits the number of models that it sends to each member per round.
@@ -39,13 +39,13 @@ class StudyScheduler:
 
     def __init__(self, members: Collection[NodeName]) -> None:
         self.members = members
-        self._put_off: dict[StudyName, Monotonic] = {}
+        self._deferred_until: dict[StudyName, Monotonic] = {}
 
-    def needed(self, state: StudyState) -> int:
+    def sites_needed(self, state: StudyState) -> int:
         """Return the number of sites that a study needs."""
         return state.study.updates_needed(len(self.members))
 
-    def agenda(self, studies: Studies, present: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
+    def next_plan(self, studies: Studies, current: RoundPlan | None, now: Monotonic) -> RoundPlan | None:
         """Return the plan for the first study in the queue that enough sites have approved.
 
         ``current`` is the leader's current plan. Its study keeps priority until it is deferred, and also if all
@@ -54,22 +54,22 @@ class StudyScheduler:
 
         def rank(state: StudyState) -> tuple[bool, bool]:
             name = state.study.name
-            return self._put_off.get(name, now) > now, present is None or present.study.name != name
+            return self._deferred_until.get(name, now) > now, current is None or current.study.name != name
 
         # No other sum can be committed until a committed one has ended its round, even if its study was paused.
-        masked = studies.locked
-        if masked is not None and self._put_off.get(masked.study, now) <= now:
-            return studies.agenda(studies.by_name[masked.study])
-        able = self.able(studies)
-        return studies.agenda(min(able, key=rank)) if able else None
+        masked = studies.masked_sum
+        if masked is not None and self._deferred_until.get(masked.study, now) <= now:
+            return studies.build_plan(studies.by_name[masked.study])
+        runnable = self.runnable(studies)
+        return studies.build_plan(min(runnable, key=rank)) if runnable else None
 
-    def able(self, studies: Studies) -> list[StudyState]:
+    def runnable(self, studies: Studies) -> list[StudyState]:
         """Return the open studies that enough sites have approved, in queue order."""
-        return [state for state in studies.waiting() if len(state.approving(self.members)) >= self.needed(state)]
+        return [state for state in studies.queue() if len(state.approvers(self.members)) >= self.sites_needed(state)]
 
-    def put_off(self, name: StudyName, now: Monotonic) -> None:
+    def defer(self, name: StudyName, now: Monotonic) -> None:
         """Defer a stalled study, so that others train first."""
-        self._put_off[name] = Monotonic(now + PUT_OFF_S)
+        self._deferred_until[name] = Monotonic(now + DEFER_S)
 
 
 class AutoApprover:
@@ -77,16 +77,16 @@ class AutoApprover:
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
-        self._retry = Backoff(first_s=1.0, most_s=10.0)
+        self._retry = Backoff(initial_s=1.0, max_s=10.0)
 
-    def ask(self, studies: Studies, now: Monotonic) -> list[SubmitRequest]:
+    def poll(self, studies: Studies, now: Monotonic) -> list[SubmitRequest]:
         """Return the request for the first missing approval, if an attempt is due."""
-        for state in studies.waiting():
-            if self._node not in state.sites:
-                if not self._retry.takes(state.digest, now):
+        for state in studies.queue():
+            if self._node not in state.approvals:
+                if not self._retry.try_attempt(state.digest, now):
                     return []
                 # A deterministic id makes retries idempotent.
-                request = hashlib.sha256(f"{self._node} {state.digest} {state.at}".encode()).digest()[:16]
+                request = hashlib.sha256(f"{self._node} {state.digest} {state.started_at}".encode()).digest()[:16]
                 return [SubmitRequest(request, SetApproval(state.study.name, state.digest, approves=True))]
         return []
 
@@ -99,32 +99,34 @@ class ModelPrefetcher:
     """
 
     def __init__(self, transfer: TransferTimeEstimate) -> None:
-        self._retry = Backoff(first_s=AHEAD_S, most_s=AHEAD_S, transfer=transfer)
-        self._asked: Counter[Digest] = Counter()
+        self._retry = Backoff(initial_s=PREFETCH_INTERVAL_S, max_s=PREFETCH_INTERVAL_S, transfer=transfer)
+        self._request_counts: Counter[Digest] = Counter()
 
     def is_due(self, round_: Round, now: Monotonic) -> bool:
         """Return whether a prefetch is due, and if so, count the attempt."""
-        return self._retry.takes(round_, now)
+        return self._retry.try_attempt(round_, now)
 
-    def next(self, able: Iterable[StudyState], stored: Set[Digest], present: RoundPlan | None) -> StudyState | None:
+    def select(
+        self, runnable: Iterable[StudyState], stored: Set[Digest], current: RoundPlan | None
+    ) -> StudyState | None:
         """Return a queued study whose initial model is missing on this node.
 
         Args:
             runnable: the candidates. A study without enough approvals must not use disk space at other sites.
             current: the plan that is running or about to run. Its model is fetched anyway.
         """
-        trains = "" if present is None else present.study.name
-        to_come = [state for state in able if state.lineage.head is None and state.study.name != trains]
-        missing = [state for state in to_come if state.first.digest not in stored]
+        current_study = "" if current is None else current.study.name
+        queued = [state for state in runnable if state.lineage.head is None and state.study.name != current_study]
+        missing = [state for state in queued if state.initial.digest not in stored]
         if not missing:
             return None
         # Least requested first, then queue order: an unavailable model must not block the others.
-        found = min(missing, key=lambda state: self._asked[state.first.digest])
-        self._asked[found.first.digest] += 1
-        return found
+        selected = min(missing, key=lambda state: self._request_counts[state.initial.digest])
+        self._request_counts[selected.initial.digest] += 1
+        return selected
 
 
-def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one return per kind of change
+def describe_change(entry: CommittedChange) -> str:  # noqa: PLR0911 - one return per kind of change
     """Return a one-line description of a committed change."""
     match entry.change:
         case StartStudy(study=study):
@@ -132,7 +134,7 @@ def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one return per kind 
         case SetApproval(study=name, approves=approves):
             return f"{entry.by} {'approves' if approves else 'refuses'} the study {name}"
         case SetStudyState(study=name, to=to):
-            return f"{entry.by} {_DONE[to]} the study {name}"
+            return f"{entry.by} {_STATE_CHANGE_VERBS[to]} the study {name}"
         case RemoveMember(node, wanted):
             return f"{entry.by} {'asks' if wanted else 'withdraws its request'} to remove {node}"
         case AddMember(node):
@@ -145,4 +147,4 @@ def told(entry: CommittedChange) -> str:  # noqa: PLR0911 - one return per kind 
             return f"{entry.by} accepts protocol {protocol}"
 
 
-_DONE = {"pause": "pauses", "resume": "resumes", "stop": "stops", "delete": "deletes"}
+_STATE_CHANGE_VERBS = {"pause": "pauses", "resume": "resumes", "stop": "stops", "delete": "deletes"}

@@ -17,7 +17,7 @@ class TransferTimeEstimate:
         """The estimate for the largest model seen so far."""
         return self._bytes / _BYTES_PER_S
 
-    def learn(self, model_bytes: int) -> None:
+    def observe_size(self, model_bytes: int) -> None:
         """Record the size of a model."""
         self._bytes = max(self._bytes, model_bytes)
 
@@ -28,10 +28,10 @@ class Backoff:
     def __init__(
         self,
         *,
-        first_s: float,
-        most_s: float,
+        initial_s: float,
+        max_s: float,
         transfer: TransferTimeEstimate | None = None,
-        is_first_soon: bool = False,
+        fast_start: bool = False,
     ) -> None:
         """Wait ``initial_s`` seconds after the first attempt, and double the delay each time, up to ``max_s``.
 
@@ -41,46 +41,46 @@ class Backoff:
                 the model.
         """
         self._transfer = transfer or TransferTimeEstimate()
-        self._is_first_soon = is_first_soon
-        self._first_s = first_s
-        self._most_s = most_s
+        self._fast_start = fast_start
+        self._initial_s = initial_s
+        self._max_s = max_s
         self._target: object = None
         self.reset()
 
-    def wait(self, first_s: float, most_s: float) -> None:
+    def set_bounds(self, initial_s: float, max_s: float) -> None:
         """Use these bounds from the next attempt on."""
-        self._first_s, self._most_s = first_s, most_s
+        self._initial_s, self._max_s = initial_s, max_s
 
-    def takes(self, target: object, now: Monotonic) -> bool:
+    def try_attempt(self, target: object, now: Monotonic) -> bool:
         """Return whether an attempt for ``target`` is due, and if so, record it. A new target resets the backoff."""
         if target != self._target:
             self._target = target
             self.reset()
-        if not self.due(now):
+        if not self.is_due(now):
             return False
-        self.schedule(now)
+        self.record_attempt(now)
         return True
 
-    def due(self, now: Monotonic) -> bool:
+    def is_due(self, now: Monotonic) -> bool:
         """Return whether an attempt is due."""
-        return now >= self.at
+        return now >= self.next_at
 
-    def schedule(self, now: Monotonic) -> None:
+    def record_attempt(self, now: Monotonic) -> None:
         """Record an attempt, and schedule the next one."""
         # The exponent is capped too: after a thousand attempts (a few hours), the power would overflow a float.
-        way_s = self._transfer.seconds
-        first_s = self._first_s + (0.0 if self._is_first_soon else way_s)
-        self.at = Monotonic(now + min(first_s * 2.0 ** min(self.tries, 30), self._most_s + way_s))
-        self.tries += 1
+        transfer_s = self._transfer.seconds
+        initial_s = self._initial_s + (0.0 if self._fast_start else transfer_s)
+        self.next_at = Monotonic(now + min(initial_s * 2.0 ** min(self.attempts, 30), self._max_s + transfer_s))
+        self.attempts += 1
 
-    def put_off(self, until: Monotonic) -> None:
+    def postpone(self, until: Monotonic) -> None:
         """Postpone the next attempt, without recording one."""
-        self.at = until
+        self.next_at = until
 
     def reset(self) -> None:
         """Make the next attempt due immediately, and return to the initial delay."""
-        self.tries = 0
-        self.at = Monotonic(float("-inf"))
+        self.attempts = 0
+        self.next_at = Monotonic(float("-inf"))
 
 
 FAILURE_RETRY_S = 10.0, 600.0
@@ -100,47 +100,47 @@ class RoundPacer:
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
-        self._opened = self._not_before = _NEVER
-        self.missed = 0
-        self._failures = Backoff(first_s=FAILURE_RETRY_S[0], most_s=FAILURE_RETRY_S[1])
+        self._opened_at = self._not_before = _NEVER
+        self.missed_deadlines = 0
+        self._failures = Backoff(initial_s=FAILURE_RETRY_S[0], max_s=FAILURE_RETRY_S[1])
 
     @property
-    def next_opening(self) -> Monotonic:
+    def next_round_at(self) -> Monotonic:
         """The earliest time at which a round may open."""
-        return Monotonic(max(self._opened + self.interval_s, self._not_before))
+        return Monotonic(max(self._opened_at + self.interval_s, self._not_before))
 
     @property
-    def is_over(self) -> bool:
+    def is_stopped(self) -> bool:
         """Whether this node has released leadership, and opens no further rounds."""
         return self._not_before == float("inf")
 
-    def opened(self, now: Monotonic) -> None:
+    def on_round_opened(self, now: Monotonic) -> None:
         """Record the start of a round."""
-        self._opened = now
+        self._opened_at = now
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Allow a round to open immediately, at the start of a term or a study."""
-        self._opened = self._not_before = _NEVER
+        self._opened_at = self._not_before = _NEVER
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Open no further rounds, because leadership is being transferred."""
         self._not_before = Monotonic(float("inf"))
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """Clear the failure counts after any leader has committed a model."""
-        self.missed = 0
+        self.missed_deadlines = 0
         self._failures.reset()
 
-    def failed(self, now: Monotonic) -> float | None:
+    def on_failure(self, now: Monotonic) -> float | None:
         """Record a local failure of a round. Return the retry delay, or None if another node should try first.
 
         If leadership returns to this node without a commit in between, the other nodes have failed too. A task that
         fails everywhere must not make the leadership rotate endlessly.
         """
-        others_may = self._failures.tries == 0
-        self._failures.schedule(now)
-        return None if others_may else self._failures.at - now
+        is_first_failure = self._failures.attempts == 0
+        self._failures.record_attempt(now)
+        return None if is_first_failure else self._failures.next_at - now
 
-    def lead_on(self) -> None:
+    def resume(self) -> None:
         """Allow the suspended round to reopen: immediately, or after the backoff if it has failed on this node."""
-        self._opened, self._not_before = _NEVER, self._failures.at
+        self._opened_at, self._not_before = _NEVER, self._failures.next_at

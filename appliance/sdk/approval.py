@@ -3,15 +3,15 @@
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import StudyName, short
+from appliance.common.ids import StudyName, short_digest
 from appliance.common.study import Study
 from appliance.config.config import load
 from appliance.operator.client import NodeApi
 from appliance.protocol.requests import SetApproval
-from appliance.trainer.approvals import Approvals, approver
+from appliance.trainer.approvals import Approvals, current_user
 
 
-def start(file: Path, study: Study, initial: bytes | None) -> None:
+def approve_and_start(file: Path, study: Study, initial: bytes | None) -> None:
     """Approve a study at this site and start it on the cluster.
 
     Args:
@@ -20,19 +20,21 @@ def start(file: Path, study: Study, initial: bytes | None) -> None:
     """
     config = load(file)
     # Keep the approval if the start fails: it covers only this exact study, which may be running already or be retried.
-    Approvals(file.parent, config.studies.accept).add(study, approver())
+    Approvals(file.parent, config.studies.accept).add(study, current_user())
     NodeApi(config.state).start_study(study, initial)
 
 
-def decide(file: Path, name: StudyName, *, approves: bool, digest: str = "") -> None:
+def set_approval(file: Path, name: StudyName, *, approves: bool, digest: str = "") -> None:
     """Approve or refuse a study at this site. If ``digest`` is given, the study's digest must start with it."""
     config = load(file)
     api, approvals = NodeApi(config.state), Approvals(file.parent, config.studies.accept)
-    found = api.study(name).study
-    if not found.digest.removeprefix("sha256:").startswith(digest.removeprefix("sha256:")):
-        raise OperatorError(f"the study {name} has the digest {short(found.digest)}, not {digest}: review it again")
+    study = api.study(name).study
+    if not study.digest.removeprefix("sha256:").startswith(digest.removeprefix("sha256:")):
+        raise OperatorError(
+            f"the study {name} has the digest {short_digest(study.digest)}, not {digest}: review it again"
+        )
     if approves:
-        approvals.add(found, approver())
+        approvals.add(study, current_user())
     else:
-        approvals.remove(found)
-    api.ask(SetApproval(name, found.digest, approves))
+        approvals.remove(study)
+    api.submit_request(SetApproval(name, study.digest, approves))

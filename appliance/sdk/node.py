@@ -18,10 +18,10 @@ from typing import Any, Literal
 import msgspec
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.metrics import KNOWN, MetricSpec
+from appliance.common.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.common.model_metadata import Metrics
 from appliance.config.config import DEFAULT_PATH, load
-from appliance.config.study_file import load_study, read_initial, study_of
+from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, StudyDetails, StudyView
 from appliance.protocol.requests import SetStudyState
@@ -34,13 +34,13 @@ Row = dict[str, Any]
 
 def model_row(entry: LineageEntry) -> Row:
     """Convert a lineage entry to a row."""
-    facts = msgspec.structs.asdict(entry)
-    del facts["metrics"]
+    fields = msgspec.structs.asdict(entry)
+    del fields["metrics"]
     return {
-        "study": facts.pop("study"),
-        "version": facts.pop("version"),
-        **_figures(entry.metrics),
-        **facts,
+        "study": fields.pop("study"),
+        "version": fields.pop("version"),
+        **_metric_columns(entry.metrics),
+        **fields,
         "absent": "; ".join(f"{node}: {reason}" for node, reason in entry.absent.items()),
         "committed_at": datetime.fromtimestamp(entry.committed_at, UTC),
     }
@@ -54,7 +54,7 @@ def study_row(found: StudyDetails) -> Row:
         "state": view.state,
         "newest": None if view.model is None else view.model.version,
         "best": None if best is None else best.version,
-        **_figures(None if best is None else best.metrics),
+        **_metric_columns(None if best is None else best.metrics),
         "epsilon": view.epsilon,
         "text": "; ".join(filter(None, (view.text, view.approvals))),
         "description": found.study.description,
@@ -64,13 +64,14 @@ def study_row(found: StudyDetails) -> Row:
     }
 
 
-def _figures(metrics: Metrics | None) -> Row:
+def _metric_columns(metrics: Metrics | None) -> Row:
     """Return the built-in metrics, then the task's custom metrics, prefixed with ``own.`` to avoid name clashes."""
-    known = {
-        name: None if metrics is None else MetricSpec(name, better).value_of(metrics) for name, better in KNOWN.items()
+    built_in = {
+        name: None if metrics is None else MetricSpec(name, better).get_value(metrics)
+        for name, better in BUILTIN_METRICS.items()
     }
-    own = {} if metrics is None else {f"own.{name}": value for name, value in metrics.own.items()}
-    return {**known, **own, "held_out": None if metrics is None else metrics.samples}
+    custom = {} if metrics is None else {f"own.{name}": value for name, value in metrics.own.items()}
+    return {**built_in, **custom, "held_out": None if metrics is None else metrics.samples}
 
 
 LOOK_S = 0.5
@@ -92,7 +93,7 @@ class Node:
 
     def studies(self) -> list[Row]:
         """Return one row per study, with its state and the metrics of its best model."""
-        return [study_row(found) for found in self._api.studies()]
+        return [study_row(details) for details in self._api.studies()]
 
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first."""
@@ -100,8 +101,8 @@ class Node:
 
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``."""
-        found: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(self._api.study(study).study))
-        return found
+        settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(self._api.study(study).study))
+        return settings
 
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
         """Start a study on the cluster, approve it at this site, and return its name.
@@ -109,37 +110,37 @@ class Node:
         ``study`` is the path of a study file, or a mapping with the same content.
         """
         if isinstance(study, Mapping):
-            found, folder = study_of(study), Path()
+            parsed, folder = study_from_mapping(study), Path()
         else:
-            found, folder = load_study(Path(study)), Path(study).parent
-        approval.start(self._file, found, read_initial(found, folder))
-        return found.name
+            parsed, folder = load_study(Path(study)), Path(study).parent
+        approval.approve_and_start(self._file, parsed, read_initial_model(parsed, folder))
+        return parsed.name
 
     def approve(self, study: str, digest: str = "") -> None:
         """Allow a study to use this site's data. Review its ``settings`` first.
 
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
         """
-        approval.decide(self._file, study, approves=True, digest=digest)
+        approval.set_approval(self._file, study, approves=True, digest=digest)
 
     def refuse(self, study: str) -> None:
         """Deny a study any further use of this site's data."""
-        approval.decide(self._file, study, approves=False)
+        approval.set_approval(self._file, study, approves=False)
 
     def pause(self, study: str) -> None:
         """Pause a study. The next study in the queue trains meanwhile."""
-        self._steer(study, "pause")
+        self._set_state(study, "pause")
 
     def resume(self, study: str) -> None:
         """Return a paused study to the queue."""
-        self._steer(study, "resume")
+        self._set_state(study, "resume")
 
     def stop(self, study: str) -> None:
         """Stop a study permanently. Its models are kept."""
-        self._steer(study, "stop")
+        self._set_state(study, "stop")
 
-    def _steer(self, study: str, to: Literal["pause", "resume", "stop"]) -> None:
-        self._api.ask(SetStudyState(study, to))
+    def _set_state(self, study: str, action: Literal["pause", "resume", "stop"]) -> None:
+        self._api.submit_request(SetStudyState(study, action))
 
     def watch(self, study: str) -> Iterator[Row]:
         """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.
@@ -147,38 +148,38 @@ class Node:
         The first row is the first evaluated model, which is not version 0 if the study starts with a statistics round.
         A warning is logged when the study is waiting or the node is restarting.
         """
-        newest, said = -1, ""
-        for view, lineage in self._looks(study):
-            is_over = view.state == "finished"
+        last_version, last_reason = -1, ""
+        for view, lineage in self._poll(study):
+            is_finished = view.state == "finished"
             # A model with a successor has been evaluated already, or never will be.
-            done = lineage if is_over or (lineage and lineage[-1].metrics) else lineage[:-1]
+            done = lineage if is_finished or (lineage and lineage[-1].metrics) else lineage[:-1]
             for entry in done:
-                if entry.version > newest:
-                    newest = entry.version
+                if entry.version > last_version:
+                    last_version = entry.version
                     if entry.version or entry.metrics:
                         yield model_row(entry)
-            if is_over:
+            if is_finished:
                 return
-            waits = view.text if view.state != "training" or view.lacks else ""
-            if waits not in ("", said):
-                log.warning("%s %s", study, waits)
-            said = waits
+            wait_reason = view.text if view.state != "training" or view.lacks else ""
+            if wait_reason not in ("", last_reason):
+                log.warning("%s %s", study, wait_reason)
+            last_reason = wait_reason
 
-    def _looks(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
+    def _poll(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
         """Poll a study's state and lineage forever. After the first response, wait through node restarts."""
-        has_answered = is_gone = False
+        has_responded = is_unavailable = False
         while True:
             try:
-                found = self._api.study(study).view, self._api.lineage(study)
+                snapshot = self._api.study(study).view, self._api.lineage(study)
             except NodeGoneError as error:
-                if not has_answered:
+                if not has_responded:
                     raise
-                if not is_gone:
+                if not is_unavailable:
                     log.warning("%s; retrying", error)
-                is_gone = True
+                is_unavailable = True
             else:
-                has_answered, is_gone = True, False
-                yield found
+                has_responded, is_unavailable = True, False
+                yield snapshot
             time.sleep(LOOK_S)
 
     def weights(self, study: str, version: int | None = None) -> dict[str, Any]:
@@ -192,4 +193,4 @@ class Node:
             if chosen is None:
                 raise OperatorError(f"the study {study} has no model yet: it {view.text}")
             version = chosen.version
-        return network_in(self._api.model(self._api.entry(version, study)))
+        return network_in(self._api.model(self._api.lineage_entry(version, study)))

@@ -23,7 +23,7 @@ import safetensors.numpy
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.http.unix import UnixConnection
-from appliance.site.dtypes import float32_of
+from appliance.site.dtypes import to_float32
 
 SOCKET = Path("site") / "site.sock"
 """Path within a node's state directory. It has its own subdirectory, whose group may train and do nothing else."""
@@ -84,16 +84,16 @@ class Site:
                 when the node requests them.
         """
         query = urllib.parse.urlencode({} if study is None else {"study": study})
-        gone_at: float | None = None
+        down_since: float | None = None
         while True:
             try:
                 content = self.ask("GET", f"/v1/work?{query}")
-                gone_at = None
+                down_since = None
             except NodeGoneError as error:
-                gone_at = gone_at or time.monotonic()
-                if time.monotonic() > gone_at + SAID_AFTER_S:
+                down_since = down_since or time.monotonic()
+                if time.monotonic() > down_since + SAID_AFTER_S:
                     log.warning("%s; retrying", error)
-                    gone_at = float("inf")
+                    down_since = float("inf")
                 time.sleep(RETRY_S)
                 continue
             if not content:
@@ -110,8 +110,8 @@ class Site:
 
     def spare_time(self) -> dict[str, Any]:
         """Return the idle policy: the local work that the trainer may do while the node has none for it."""
-        found: dict[str, Any] = json.loads(self.ask("GET", "/v1/spare-time"))
-        return found
+        policy: dict[str, Any] = json.loads(self.ask("GET", "/v1/spare-time"))
+        return policy
 
     def gained(self, study: str, gain: bytes) -> None:
         """Report this site's gain from a global model, as JSON of ``model_metadata.Gain``. It stays at this site."""
@@ -128,17 +128,17 @@ class Site:
         was_open = self._connection.sock is not None
         try:
             self._connection.request(method, path, body)
-            answer = self._connection.getresponse()
-            content = answer.read()
+            response = self._connection.getresponse()
+            content = response.read()
         except (OSError, http.client.HTTPException) as error:
             self._connection.close()  # the next request reconnects
             if was_open:
                 return self.ask(method, path, body)
             raise NodeGoneError(f"the node at {self._socket} does not respond ({error})") from None
-        if answer.status == http.client.CONFLICT:
+        if response.status == http.client.CONFLICT:
             raise RoundOverError(content.decode(errors="replace").strip())
-        if answer.status >= http.client.BAD_REQUEST:
-            raise OperatorError(content.decode(errors="replace").strip() or f"the node returned HTTP {answer.status}")
+        if response.status >= http.client.BAD_REQUEST:
+            raise OperatorError(content.decode(errors="replace").strip() or f"the node returned HTTP {response.status}")
         return content
 
 
@@ -181,9 +181,9 @@ class Work:
 
         ``problem`` is a warning for this node's operator that does not stop training.
         """
-        told = json.dumps({"share": share, "problem": problem}).encode()
-        answer = self._site.ask("POST", f"/v1/work/{self.number}/progress", told)
-        ending: Ending = json.loads(answer)["ending"]
+        body = json.dumps({"share": share, "problem": problem}).encode()
+        response = self._site.ask("POST", f"/v1/work/{self.number}/progress", body)
+        ending: Ending = json.loads(response)["ending"]
         return ending
 
     def submit(
@@ -212,20 +212,20 @@ class Work:
         """
         if self.kind == "describe" and not self.order["columns"]:
             weights, counts, kept = {}, None, None  # only the sample count is needed
-        for what, each in (("counts", counts), ("kept", kept)):
-            if each is not None:
-                content = each if isinstance(each, bytes) else each.encode()
-                self._site.ask("PUT", f"/v1/work/{self.number}/{what}", content)
+        for route, statistics in (("counts", counts), ("kept", kept)):
+            if statistics is not None:
+                content = statistics if isinstance(statistics, bytes) else statistics.encode()
+                self._site.ask("PUT", f"/v1/work/{self.number}/{route}", content)
         if self.kind == "judge":
             weights = {}  # final evaluation: only the statistics are needed
-        first = {"task": task, "classes": classes, "metrics": metrics}
-        told = urllib.parse.urlencode({"samples": samples, "epsilon": epsilon, **first}, doseq=True)
-        self._site.ask("PUT", f"/v1/work/{self.number}/update?{told}", _encoded(weights))
+        task_info = {"task": task, "classes": classes, "metrics": metrics}
+        query = urllib.parse.urlencode({"samples": samples, "epsilon": epsilon, **task_info}, doseq=True)
+        self._site.ask("PUT", f"/v1/work/{self.number}/update?{query}", _encode_weights(weights))
 
     def judged(self, accuracy: float, loss: float) -> None:
         """Report the validation metrics of the submitted weights, for this site's own status."""
-        told = json.dumps({"accuracy": accuracy, "loss": loss}).encode()
-        self._site.ask("POST", f"/v1/work/{self.number}/judged", told)
+        body = json.dumps({"accuracy": accuracy, "loss": loss}).encode()
+        self._site.ask("POST", f"/v1/work/{self.number}/judged", body)
 
     def fail(self, reason: str, why: FailureKind = "task") -> None:
         """Report a one-line failure reason to this node's operator. The node requests the work again later."""
@@ -238,10 +238,10 @@ def network_in(content: bytes) -> dict[str, Any]:
     return {name: tensor for name, tensor in library.load(content).items() if not name.startswith(STRATEGY_PREFIX)}
 
 
-def _encoded(weights: Mapping[str, Any] | bytes) -> bytes:
+def _encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
     if isinstance(weights, bytes):
         return weights
-    return bytes(safetensors.numpy.save({name: float32_of(name, value) for name, value in weights.items()}))
+    return bytes(safetensors.numpy.save({name: to_float32(name, value) for name, value in weights.items()}))
 
 
 def _safetensors_torch() -> Any:

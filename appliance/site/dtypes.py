@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 
 
-def float32_of(name: str, value: Any) -> NDArray[np.float32]:
+def to_float32(name: str, value: Any) -> NDArray[np.float32]:
     """Return a tensor as a contiguous float32 array in row-major order.
 
     Args:
@@ -18,26 +18,26 @@ def float32_of(name: str, value: Any) -> NDArray[np.float32]:
 
     Raises OperatorError if float32 can't represent the values.
     """
-    array = _array_of(name, value)
+    array = _to_numpy(name, value)
     kind = array.dtype.kind
     if kind not in "fiub" or isinstance(array, np.ma.MaskedArray):
-        what = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"has dtype {array.dtype}"
-        raise OperatorError(f"the tensor {name} {what}, but sites exchange only real numbers, as float32")
+        problem = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"has dtype {array.dtype}"
+        raise OperatorError(f"the tensor {name} {problem}, but sites exchange only real numbers, as float32")
     with np.errstate(all="ignore"):
-        found = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
-        changed = np.isinf(found) & ~np.isinf(array) if kind == "f" else found.astype(array.dtype) != array
+        converted = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
+        changed = np.isinf(converted) & ~np.isinf(array) if kind == "f" else converted.astype(array.dtype) != array
     if kind in "iu":  # float32 rounds the largest integer up, and converting that back is undefined
-        changed |= found >= 2.0 ** (8 * array.dtype.itemsize - (kind == "i"))
+        changed |= converted >= 2.0 ** (8 * array.dtype.itemsize - (kind == "i"))
     if changed.any():
-        first = array[changed].flat[0]
+        example = array[changed].flat[0]
         raise OperatorError(
-            f"the tensor {name} ({array.dtype}) contains {first}, which float32 can't represent "
+            f"the tensor {name} ({array.dtype}) contains {example}, which float32 can't represent "
             "(24 bits of precision, maximum 3.4e38)"
         )
-    return found
+    return converted
 
 
-def _array_of(name: str, value: Any) -> NDArray[Any]:
+def _to_numpy(name: str, value: Any) -> NDArray[Any]:
     torch = sys.modules.get("torch")
     if torch is None or not isinstance(value, torch.Tensor):
         return value if isinstance(value, np.ma.MaskedArray) else np.asarray(value)

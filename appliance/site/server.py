@@ -13,62 +13,62 @@ from msgspec import Meta, Struct
 
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import layout_of, network_in
+from appliance.aggregation.serialization import read_layout, read_network_layout
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError, StateError
 from appliance.common.ids import Digest, StudyName
-from appliance.common.model_metadata import Classes, Gain, MetricNames, ModelLayout, SampleCount
+from appliance.common.model_metadata import ClassCount, Gain, MetricNames, ModelLayout, SampleCount
 from appliance.common.settings import NonNegative
-from appliance.http.server import served, unix_listener
+from appliance.http.server import serve_routes, unix_listener
 from appliance.site.client import SOCKET, Ending, FailureKind
-from appliance.site.work import Assignment, Quality, WorkOrder, WorkResult
+from appliance.site.work import Assignment, ValidationMetrics, WorkOrder, WorkResult
 from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
-from appliance.storage.files import open_folder
+from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.storage.temp_files import IncomingFile
 
-WAIT_S = 10.0
+LONG_POLL_TIMEOUT_S = 10.0
 """Long-poll timeout of a request for work, after which the trainer polls again."""
-REASON_CHARACTERS = 1000
-BODY_LIMIT = 2**20
+MAX_REASON_LENGTH = 1000
+MAX_BODY_BYTES = 2**20
 """Size limit for requests without a model. The largest are evaluation statistics with many classes."""
-_PIECE = 256 * 1024
+_CHUNK_BYTES = 256 * 1024
 
 T = TypeVar("T")
 
 
-class _Wanted(Struct, frozen=True, forbid_unknown_fields=True):
+class _WorkQuery(Struct, frozen=True, forbid_unknown_fields=True):
     study: StudyName | None = None
 
 
-class _Progress(Struct, frozen=True, forbid_unknown_fields=True):
+class _ProgressReport(Struct, frozen=True, forbid_unknown_fields=True):
     share: Annotated[float, Meta(ge=0, le=1)]
-    problem: Annotated[str, Meta(max_length=REASON_CHARACTERS)] = ""
+    problem: Annotated[str, Meta(max_length=MAX_REASON_LENGTH)] = ""
 
 
-class Answer(Struct, frozen=True):
+class ProgressResponse(Struct, frozen=True):
     """Response to a trainer's progress report."""
 
     ending: Ending
 
 
-class _Result(Struct, frozen=True, forbid_unknown_fields=True):
+class _UpdateQuery(Struct, frozen=True, forbid_unknown_fields=True):
     samples: SampleCount = 0
     task: Annotated[str, Meta(max_length=300)] = ""
-    classes: Classes = 0
+    classes: ClassCount = 0
     metrics: MetricNames = ()
     epsilon: NonNegative = 0.0
 
 
-class _Failure(Struct, frozen=True, forbid_unknown_fields=True):
+class _FailureQuery(Struct, frozen=True, forbid_unknown_fields=True):
     why: FailureKind = "task"
 
 
 @contextlib.asynccontextmanager
-async def site_api(
-    models: ModelStore, updates: UpdateStore, judgements: EvaluationStore, *, state: Path, most_bytes: int, clock: Clock
+async def serve_site_api(
+    models: ModelStore, updates: UpdateStore, evaluations: EvaluationStore, *, state: Path, max_bytes: int, clock: Clock
 ) -> AsyncIterator[WorkQueue]:
     """Serve the API for the duration of the context, and yield its work queue.
 
@@ -79,170 +79,174 @@ async def site_api(
     Raises:
         StateError: the socket can't be created.
     """
-    path, desk = state / SOCKET, WorkQueue(clock, judgements)
-    open_folder(path.parent)
-    routes = _Handlers(desk, models, updates, most_bytes).routes
+    path, queue = state / SOCKET, WorkQueue(clock, evaluations)
+    prepare_directory(path.parent)
+    routes = _Handlers(queue, models, updates, max_bytes).routes
     with unix_listener(path) as listener:
-        async with served(listener, routes, _in_words, largest=BODY_LIMIT, may_wait=True):
+        async with serve_routes(listener, routes, _error_middleware, max_body_bytes=MAX_BODY_BYTES, long_polling=True):
             try:
-                yield desk
+                yield queue
             finally:
-                desk.close()  # before shutdown: aiohttp can fail if it cancels a response as the client disconnects
+                queue.close()  # before shutdown: aiohttp can fail if it cancels a response as the client disconnects
 
 
 class _Handlers:
-    def __init__(self, desk: WorkQueue, models: ModelStore, updates: UpdateStore, most: int) -> None:
-        self._desk = desk
+    def __init__(self, queue: WorkQueue, models: ModelStore, updates: UpdateStore, max_bytes: int) -> None:
+        self._queue = queue
         self._models = models
         self._updates = updates
-        self._most = most
+        self._max_bytes = max_bytes
         self._counts: tuple[Assignment, dict[str, bytes]] | None = None
         self.routes = [
-            web.get("/v1/work", self._work),
-            web.get("/v1/models/{digest}", self._model),
-            web.post("/v1/work/{number}/progress", self._progress),
-            web.put("/v1/work/{number}/counts", self._take_counts),
-            web.put("/v1/work/{number}/kept", self._take_counts),
-            web.put("/v1/work/{number}/update", self._update),
-            web.post("/v1/work/{number}/judged", self._judged),
-            web.post("/v1/work/{number}/failure", self._failure),
-            web.post("/v1/failure", self._failure),
-            web.get("/v1/spare-time", self._spare_time),
-            web.put("/v1/studies/{study}/gain", self._gain),
+            web.get("/v1/work", self._get_work),
+            web.get("/v1/models/{digest}", self._get_model),
+            web.post("/v1/work/{number}/progress", self._post_progress),
+            web.put("/v1/work/{number}/counts", self._put_counts),
+            web.put("/v1/work/{number}/kept", self._put_counts),
+            web.put("/v1/work/{number}/update", self._put_update),
+            web.post("/v1/work/{number}/judged", self._post_validation_metrics),
+            web.post("/v1/work/{number}/failure", self._post_failure),
+            web.post("/v1/failure", self._post_failure),
+            web.get("/v1/spare-time", self._get_idle_policy),
+            web.put("/v1/studies/{study}/gain", self._put_gain),
         ]
 
-    async def _work(self, request: web.Request) -> web.Response:
-        order = await self._desk.next(_queried(request, _Wanted).study, WAIT_S)
+    async def _get_work(self, request: web.Request) -> web.Response:
+        order = await self._queue.next_order(_parse_query(request, _WorkQuery).study, LONG_POLL_TIMEOUT_S)
         if order is None:
             return web.Response(status=204)
         return web.json_response(body=msgspec.json.encode(order))
 
-    async def _model(self, request: web.Request) -> web.StreamResponse:
-        digest = _converted(request.match_info["digest"], Digest)
+    async def _get_model(self, request: web.Request) -> web.StreamResponse:
+        digest = _convert(request.match_info["digest"], Digest)
         if not self._models.has(digest):
             raise web.HTTPNotFound(text="this model is not on this node\n")
-        return web.FileResponse(self._models.path(digest), chunk_size=_PIECE)
+        return web.FileResponse(self._models.path(digest), chunk_size=_CHUNK_BYTES)
 
-    async def _progress(self, request: web.Request) -> web.Response:
-        told = _decoded(await request.read(), _Progress)
-        answer = Answer(self._desk.progress(_number(request), told.share, told.problem))
-        return web.json_response(body=msgspec.json.encode(answer))
+    async def _post_progress(self, request: web.Request) -> web.Response:
+        report = _decode_json(await request.read(), _ProgressReport)
+        response = ProgressResponse(self._queue.on_progress(_work_number(request), report.share, report.problem))
+        return web.json_response(body=msgspec.json.encode(response))
 
-    async def _take_counts(self, request: web.Request) -> web.Response:
-        assignment = self._assignment(request)
+    async def _put_counts(self, request: web.Request) -> web.Response:
+        assignment = self._require_assignment(request)
         content = await request.read()
-        _untold(assignment.order).parsed(content)
-        self._counts = assignment, {**self._counted(assignment), request.path.rpartition("/")[2]: content}
+        _empty_statistics(assignment.order).parsed(content)
+        self._counts = assignment, {**self._received_counts(assignment), request.path.rpartition("/")[2]: content}
         return web.Response(status=204)
 
-    def _counted(self, assignment: Assignment) -> dict[str, bytes]:
+    def _received_counts(self, assignment: Assignment) -> dict[str, bytes]:
         """Return the ``counts`` and ``kept`` that the trainer has sent for this work."""
         return self._counts[1] if self._counts and self._counts[0] is assignment else {}
 
-    async def _update(self, request: web.Request) -> web.Response:
-        told = {**request.query, "metrics": request.query.getall("metrics", [])}
-        assignment, result = self._assignment(request), _converted(told, _Result)
+    async def _put_update(self, request: web.Request) -> web.Response:
+        query = {**request.query, "metrics": request.query.getall("metrics", [])}
+        assignment, result = self._require_assignment(request), _convert(query, _UpdateQuery)
         with contextlib.ExitStack() as stack:
-            arriving = stack.enter_context(self._updates.weights.arriving())
-            await self._receive(request, arriving)
-            file = stack.pop_all()  # the worker thread owns the file from here, even if the client disconnects
-        digest = await asyncio.to_thread(self._keep, file, arriving, assignment.order, result)
-        if assignment.is_over:
-            raise _over()
-        counted = self._counted(assignment)
-        counts, kept = counted.get("counts") or _untold(assignment.order).encode(), counted.get("kept", b"")
-        first = result.task, result.classes, result.metrics
-        self._desk.hand_in(assignment, WorkResult(digest, result.samples, counts, *first, result.epsilon, kept))
+            incoming = stack.enter_context(self._updates.weights.open_incoming())
+            await self._receive_body(request, incoming)
+            cleanup = stack.pop_all()  # the worker thread owns the file from here, even if the client disconnects
+        digest = await asyncio.to_thread(self._store_weights, cleanup, incoming, assignment.order, result)
+        if assignment.is_done:
+            raise _work_ended_error()
+        received = self._received_counts(assignment)
+        counts, kept = received.get("counts") or _empty_statistics(assignment.order).encode(), received.get("kept", b"")
+        task_info = result.task, result.classes, result.metrics
+        self._queue.complete(assignment, WorkResult(digest, result.samples, counts, *task_info, result.epsilon, kept))
         return web.Response(status=204)
 
-    async def _receive(self, request: web.Request, arriving: IncomingFile) -> None:
+    async def _receive_body(self, request: web.Request, incoming: IncomingFile) -> None:
         size = 0
-        async for part in request.content.iter_chunked(_PIECE):
-            size += len(part)
-            if size > self._most:
+        async for chunk in request.content.iter_chunked(_CHUNK_BYTES):
+            size += len(chunk)
+            if size > self._max_bytes:
                 raise web.HTTPRequestEntityTooLarge(
-                    self._most, size, text=f"the model exceeds {self._most} bytes: raise envelopes.max_message_mib\n"
+                    self._max_bytes,
+                    size,
+                    text=f"the model exceeds {self._max_bytes} bytes: raise envelopes.max_message_mib\n",
                 )
-            arriving.write(part)
+            incoming.write(chunk)
 
-    def _keep(self, file: contextlib.ExitStack, arriving: IncomingFile, order: WorkOrder, result: _Result) -> Digest:
+    def _store_weights(
+        self, cleanup: contextlib.ExitStack, incoming: IncomingFile, order: WorkOrder, result: _UpdateQuery
+    ) -> Digest:
         """Validate the weights and store them durably. Raises RemoteError."""
-        with file:
+        with cleanup:
             if order.kind != "first" and not result.samples:
                 raise RemoteError("samples is missing: give the number of training samples")
-            content = arriving.content()
-            parse_update(content, self._layout(order, content))
-            return arriving.keep()
+            content = incoming.content()
+            parse_update(content, self._expected_layout(order, content))
+            return incoming.commit()
 
-    def _layout(self, order: WorkOrder, content: memoryview) -> ModelLayout:
+    def _expected_layout(self, order: WorkOrder, content: memoryview) -> ModelLayout:
         """Return the expected layout of the weights, which is empty for work that does not train."""
         if order.kind in ("describe", "judge"):
             return ()
-        return layout_of(content) if order.base is None else network_in(self._models.view(order.base))
+        return read_layout(content) if order.base is None else read_network_layout(self._models.view(order.base))
 
-    async def _judged(self, request: web.Request) -> web.Response:
-        self._desk.judged(_number(request), _decoded(await request.read(), Quality))
+    async def _post_validation_metrics(self, request: web.Request) -> web.Response:
+        self._queue.on_validation_metrics(_work_number(request), _decode_json(await request.read(), ValidationMetrics))
         return web.Response(status=204)
 
-    async def _spare_time(self, _: web.Request) -> web.Response:
-        spare, present = self._desk.spare, self._desk.present
+    async def _get_idle_policy(self, _: web.Request) -> web.Response:
+        policy, current = self._queue.idle_policy, self._queue.current
         # Even if no study is training, the node may be waiting for a study's initial model.
         return web.json_response(
-            body=msgspec.json.encode(msgspec.structs.replace(spare, is_idle=spare.is_idle and present is None))
+            body=msgspec.json.encode(msgspec.structs.replace(policy, is_idle=policy.is_idle and current is None))
         )
 
-    async def _gain(self, request: web.Request) -> web.Response:
-        study, gain = _converted(request.match_info["study"], StudyName), _decoded(await request.read(), Gain)
-        self._desk.judgements.gained(study, gain)
-        await asyncio.to_thread(self._desk.judgements.keep)
+    async def _put_gain(self, request: web.Request) -> web.Response:
+        study, gain = _convert(request.match_info["study"], StudyName), _decode_json(await request.read(), Gain)
+        self._queue.evaluations.add_gain(study, gain)
+        await asyncio.to_thread(self._queue.evaluations.save)
         return web.Response(status=204)
 
-    async def _failure(self, request: web.Request) -> web.Response:
-        reason = " ".join((await request.text()).split())[:REASON_CHARACTERS]
-        number = _number(request) if "number" in request.match_info else None
-        self._desk.failed(number, reason or "no reason was given", _queried(request, _Failure).why)
+    async def _post_failure(self, request: web.Request) -> web.Response:
+        reason = " ".join((await request.text()).split())[:MAX_REASON_LENGTH]
+        number = _work_number(request) if "number" in request.match_info else None
+        self._queue.on_failure(number, reason or "no reason was given", _parse_query(request, _FailureQuery).why)
         return web.Response(status=204)
 
-    def _assignment(self, request: web.Request) -> Assignment:
-        assignment = self._desk.find(_number(request))
+    def _require_assignment(self, request: web.Request) -> Assignment:
+        assignment = self._queue.find(_work_number(request))
         if assignment is None:
-            raise _over()
+            raise _work_ended_error()
         return assignment
 
 
-def _untold(order: WorkOrder) -> Counts | ColumnSums:
-    return ColumnSums.none(order.columns) if order.kind == "describe" else Counts.none(order.classes, order.metrics)
+def _empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
+    return ColumnSums.zeros(order.columns) if order.kind == "describe" else Counts.none(order.classes, order.metrics)
 
 
-def _over() -> web.HTTPConflict:
+def _work_ended_error() -> web.HTTPConflict:
     return web.HTTPConflict(text="this work has ended or is unknown to this node; request new work\n")
 
 
-def _number(request: web.Request) -> int:
-    return _converted(request.match_info["number"], int)
+def _work_number(request: web.Request) -> int:
+    return _convert(request.match_info["number"], int)
 
 
-def _queried(request: web.Request, kind: type[T]) -> T:
-    return _converted(dict(request.query), kind)
+def _parse_query(request: web.Request, target_type: type[T]) -> T:
+    return _convert(dict(request.query), target_type)
 
 
-def _converted(value: object, kind: type[T]) -> T:
+def _convert(value: object, target_type: type[T]) -> T:
     """Convert strings from a URL to a typed value. Raises RemoteError."""
     try:
-        return msgspec.convert(value, kind, strict=False)
+        return msgspec.convert(value, target_type, strict=False)
     except msgspec.ValidationError as error:
         raise RemoteError(str(error)) from None
 
 
-def _decoded(body: bytes, kind: type[T]) -> T:
+def _decode_json(body: bytes, target_type: type[T]) -> T:
     try:
-        return msgspec.json.decode(body, type=kind)
+        return msgspec.json.decode(body, type=target_type)
     except msgspec.MsgspecError as error:
         raise RemoteError(str(error)) from None
 
 
 @web.middleware
-async def _in_words(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Map errors to HTTP status codes with a one-line text body."""
     try:
         return await handler(request)

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import Digest, Round, StudyName
-from appliance.common.model_metadata import Accuracy, Classes, Loss, MetricNames, RoundKind, SampleCount
+from appliance.common.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.common.settings import NonNegative
 from appliance.common.study import Study
 from appliance.site.client import Ending, FailureKind
@@ -37,7 +37,7 @@ class WorkOrder(Struct, frozen=True):
     base: Digest | None
     study: Study
     task: str = ""
-    classes: Classes = 0
+    classes: ClassCount = 0
     columns: int = 0
     metrics: MetricNames = ()
     number: int = 0
@@ -59,13 +59,13 @@ class WorkResult(Struct, frozen=True):
     samples: SampleCount = 0
     counts: bytes = b""
     task: str = ""
-    classes: Classes = 0
+    classes: ClassCount = 0
     metrics: MetricNames = ()
     epsilon: NonNegative = 0.0
     kept: bytes = b""
 
 
-class Quality(Struct, frozen=True, forbid_unknown_fields=True):
+class ValidationMetrics(Struct, frozen=True, forbid_unknown_fields=True):
     """Accuracy and loss of a model on this site's validation set."""
 
     accuracy: Accuracy
@@ -98,14 +98,14 @@ class Assignment:
 
     def __init__(self, order: WorkOrder) -> None:
         self.order = order
-        self.share = 0.0
+        self.fraction_done = 0.0
         self.problem = ""
         self.ending: Ending = ""
-        self.quality: Quality | None = None
+        self.validation_metrics: ValidationMetrics | None = None
         self._result: Future[WorkResult | None] = Future()
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether the work has completed, failed or been cancelled."""
         return self._result.done()
 
@@ -113,17 +113,17 @@ class Assignment:
         """Block and return the result, or None if the work was cancelled. Raises OperatorError if it failed."""
         return self._result.result()
 
-    def end(self, how: Ending) -> None:
+    def cancel(self, ending: Ending) -> None:
         """Cancel the work. The trainer finds out with its next progress report."""
-        if not self.is_over:
-            self.ending = how
+        if not self.is_done:
+            self.ending = ending
             self._result.set_result(None)
 
-    def hand_in(self, finished: WorkResult) -> None:
+    def complete(self, result: WorkResult) -> None:
         """Set the result."""
-        self.share = 1.0
-        self._result.set_result(finished)
+        self.fraction_done = 1.0
+        self._result.set_result(result)
 
-    def fail(self, reason: str, why: FailureKind = "task") -> None:
+    def fail(self, reason: str, kind: FailureKind = "task") -> None:
         """Make ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
-        self._result.set_exception(PrivacyError(reason) if why == "privacy" else OperatorError(reason))
+        self._result.set_exception(PrivacyError(reason) if kind == "privacy" else OperatorError(reason))

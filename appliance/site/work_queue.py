@@ -9,15 +9,17 @@ from appliance.common.clock import Clock
 from appliance.common.ids import StudyName
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending, FailureKind
-from appliance.site.work import Assignment, IdlePolicy, Quality, WorkOrder, WorkResult
+from appliance.site.work import Assignment, IdlePolicy, ValidationMetrics, WorkOrder, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 
-COMES_WITHIN_S = 20.0
+IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
-SILENT_FOR_S = 300.0
+BUSY_TRAINER_TIMEOUT_S = 300.0
 """The same for a busy trainer, which reports after each mini-batch. No mini-batch takes this long."""
 
-_ABSENT = "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
+_NO_TRAINER_MESSAGE = (
+    "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
+)
 
 
 class WorkQueue:
@@ -28,117 +30,117 @@ class WorkQueue:
         idle_policy: limits on the trainer's local work while there is no assignment.
     """
 
-    def __init__(self, clock: Clock, judgements: EvaluationStore) -> None:
-        self.judgements = judgements
+    def __init__(self, clock: Clock, evaluations: EvaluationStore) -> None:
+        self.evaluations = evaluations
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        self._heard_at = clock()
-        self._waiting = 0
-        self._number = 0
-        self._present: Assignment | None = None
-        self._former: Assignment | None = None
-        self._is_taken = False
-        self._done: Assignment | None = None
-        self._laid = asyncio.Event()
+        self._last_contact_at = clock()
+        self._pending_polls = 0
+        self._last_number = 0
+        self._current: Assignment | None = None
+        self._previous: Assignment | None = None
+        self._is_dispatched = False
+        self._last_completed: Assignment | None = None
+        self._work_available = asyncio.Event()
         self._is_closed = False
         self._problem = ""
-        self.spare = IdlePolicy()
+        self.idle_policy = IdlePolicy()
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
-    def do(self, assignment: Assignment) -> WorkResult | None:
+    def run(self, assignment: Assignment) -> WorkResult | None:
         """Queue an assignment and block until it ends. Returns and raises like ``Assignment.wait``."""
-        self._loop.call_soon_threadsafe(self._lay, assignment)
+        self._loop.call_soon_threadsafe(self._enqueue, assignment)
         return assignment.wait()
 
     def close(self) -> None:
         """Release all pending long polls, for shutdown."""
         self._is_closed = True
-        self._laid.set()
+        self._work_available.set()
 
-    def standing(self) -> TrainerStatus:
+    def status(self) -> TrainerStatus:
         """Return whether the trainer is healthy, or its fault."""
         if self._problem:
             return TrainerStatus("task", self._problem)
-        works = self._is_taken and self.present is not None
-        silent_s = self._clock() - self._heard_at
-        if self._waiting or silent_s < (SILENT_FOR_S if works else COMES_WITHIN_S):
+        is_busy = self._is_dispatched and self.current is not None
+        silent_s = self._clock() - self._last_contact_at
+        if self._pending_polls or silent_s < (BUSY_TRAINER_TIMEOUT_S if is_busy else IDLE_TRAINER_TIMEOUT_S):
             return TrainerStatus()
-        return TrainerStatus("trainer", _ABSENT)
+        return TrainerStatus("trainer", _NO_TRAINER_MESSAGE)
 
-    def _lay(self, assignment: Assignment) -> None:
+    def _enqueue(self, assignment: Assignment) -> None:
         # Derived from the clock to stay unique across restarts: the trainer may still be running earlier work.
-        self._number = max(self._number + 1, int(self._clock() * 1e6))
-        assignment.order = msgspec.structs.replace(assignment.order, number=self._number)
-        self._former, self._present, self._is_taken = self._present, assignment, False
-        self._laid.set()
+        self._last_number = max(self._last_number + 1, int(self._clock() * 1e6))
+        assignment.order = msgspec.structs.replace(assignment.order, number=self._last_number)
+        self._previous, self._current, self._is_dispatched = self._current, assignment, False
+        self._work_available.set()
 
     # --- called for the trainer --------------------------------------------------------------------------------------
 
     @property
-    def present(self) -> Assignment | None:
+    def current(self) -> Assignment | None:
         """The unfinished assignment, if there is one."""
-        return None if self._present is None or self._present.is_over else self._present
+        return None if self._current is None or self._current.is_done else self._current
 
     def find(self, number: int) -> Assignment | None:
         """Return the current assignment if it has this number. Also records that the trainer is alive."""
-        self._heard()
-        present = self.present
-        return present if present is not None and present.order.number == number else None
+        self._record_contact()
+        current = self.current
+        return current if current is not None and current.order.number == number else None
 
-    def progress(self, number: int, share: float, problem: str) -> Ending:
+    def on_progress(self, number: int, fraction_done: float, problem: str) -> Ending:
         """Record the trainer's progress, and return whether the work must pause or stop."""
         assignment = self.find(number)
         if assignment is not None:
-            assignment.share, assignment.problem = share, problem
+            assignment.fraction_done, assignment.problem = fraction_done, problem
             return ""
-        for last in (self._present, self._former):
-            if last is not None and last.order.number == number:
-                return last.ending or "stop"
+        for recent in (self._current, self._previous):
+            if recent is not None and recent.order.number == number:
+                return recent.ending or "stop"
         return "pause"  # this node has restarted, and may soon request the same training again
 
-    async def next(self, study: StudyName | None, within_s: float) -> WorkOrder | None:
+    async def next_order(self, study: StudyName | None, timeout_s: float) -> WorkOrder | None:
         """Wait up to ``timeout_s`` for a work order for ``study``, or for any study if that is None.
 
         A trainer that polls again during an assignment has restarted, so it gets the same order again.
         """
         self._problem = ""
-        self._waiting += 1
+        self._pending_polls += 1
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(within_s):
-                    while self._order_of(study) is None and not self._is_closed:
-                        self._laid.clear()
-                        await self._laid.wait()
+                async with asyncio.timeout(timeout_s):
+                    while self._matching_order(study) is None and not self._is_closed:
+                        self._work_available.clear()
+                        await self._work_available.wait()
         finally:
-            self._waiting -= 1
-            self._heard()
-        order = self._order_of(study)
-        self._is_taken = self._is_taken or order is not None
+            self._pending_polls -= 1
+            self._record_contact()
+        order = self._matching_order(study)
+        self._is_dispatched = self._is_dispatched or order is not None
         return order
 
-    def _order_of(self, study: StudyName | None) -> WorkOrder | None:
-        order = None if self.present is None else self.present.order
+    def _matching_order(self, study: StudyName | None) -> WorkOrder | None:
+        order = None if self.current is None else self.current.order
         return order if order is not None and study in {None, order.study.name} else None
 
-    def judged(self, number: int, quality: Quality) -> None:
+    def on_validation_metrics(self, number: int, metrics: ValidationMetrics) -> None:
         """Record the validation metrics of the most recently submitted weights."""
-        self._heard()
-        if self._done is not None and self._done.order.number == number:
-            self._done.quality = quality
+        self._record_contact()
+        if self._last_completed is not None and self._last_completed.order.number == number:
+            self._last_completed.validation_metrics = metrics
 
-    def hand_in(self, assignment: Assignment, finished: WorkResult) -> None:
+    def complete(self, assignment: Assignment, result: WorkResult) -> None:
         """Complete the current assignment with the trainer's result."""
-        self._done = assignment
-        assignment.hand_in(finished)
+        self._last_completed = assignment
+        assignment.complete(result)
 
-    def failed(self, number: int | None, reason: str, why: FailureKind = "task") -> None:
+    def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task") -> None:
         """Record a failure of one assignment or, if ``number`` is None, of the trainer as a whole."""
         assignment = None if number is None else self.find(number)
         if assignment is not None:
-            assignment.fail(reason, why)
+            assignment.fail(reason, kind)
         elif number is None:
             self._problem = reason
 
-    def _heard(self) -> None:
-        self._heard_at = self._clock()
+    def _record_contact(self) -> None:
+        self._last_contact_at = self._clock()

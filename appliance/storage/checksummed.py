@@ -9,11 +9,11 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from appliance.storage.files import read_if_there, set_aside, write_atomically
+from appliance.storage.files import quarantine, read_if_exists, write_atomically
 
 T = TypeVar("T")
 
-_FAMILY = b"p2pfl-node "
+_MAGIC_PREFIX = b"p2pfl-node "
 """The prefix of every magic line, for all file types and versions."""
 CHECK_DISK = "if this happens again, check the disk"
 
@@ -33,7 +33,7 @@ class Absent(Struct, frozen=True):
     damaged: bool = False
 
 
-def write_checked(path: Path, magic: bytes, *parts: bytes | memoryview) -> None:
+def write_checksummed(path: Path, magic: bytes, *parts: bytes | memoryview) -> None:
     """Replace a file atomically and durably, without joining the parts in memory. Raises StateError."""
     digest = hashlib.sha256()
     for part in parts:
@@ -41,8 +41,8 @@ def write_checked(path: Path, magic: bytes, *parts: bytes | memoryview) -> None:
     write_atomically(path, (magic, digest.digest(), *parts))
 
 
-def read_checked(
-    path: Path, magic: bytes, decode: Callable[[memoryview], T], *, with_it: Iterable[Path] = ()
+def read_checksummed(
+    path: Path, magic: bytes, decode: Callable[[memoryview], T], *, related: Iterable[Path] = ()
 ) -> T | Absent | None:
     """Read a file written by ``write_checksummed`` and return the result of ``decode``, or None if there is no file.
 
@@ -51,31 +51,35 @@ def read_checked(
 
     Raises StateError.
     """
-    content = read_if_there(path)
+    content = read_if_exists(path)
     if content is None:
         return None
-    head = content[: content.find(b"\n") + 1]
-    start = len(head) + hashlib.sha256().digest_size
-    rest = memoryview(content)[start:]
-    is_whole = head.startswith(_FAMILY) and content[len(head) : start] == hashlib.sha256(rest).digest()
-    if is_whole and head == magic:
+    magic_line = content[: content.find(b"\n") + 1]
+    start = len(magic_line) + hashlib.sha256().digest_size
+    payload = memoryview(content)[start:]
+    is_intact = (
+        magic_line.startswith(_MAGIC_PREFIX) and content[len(magic_line) : start] == hashlib.sha256(payload).digest()
+    )
+    if is_intact and magic_line == magic:
         try:
-            return decode(rest)
+            return decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             pass  # a different schema
-    for other in with_it:
-        set_aside(other)
-    kept = set_aside(path).name
-    why = "has a valid checksum, but this version of p2pfl-node can't read it" if is_whole else "is corrupt"
-    return Absent(f"{path} {why}; it was moved to {kept}{'' if is_whole else f'; {CHECK_DISK}'}", damaged=True)
+    for other in related:
+        quarantine(other)
+    quarantined = quarantine(path).name
+    reason = "has a valid checksum, but this version of p2pfl-node can't read it" if is_intact else "is corrupt"
+    return Absent(
+        f"{path} {reason}; it was moved to {quarantined}{'' if is_intact else f'; {CHECK_DISK}'}", damaged=True
+    )
 
 
-def read_or(default: T, path: Path, magic: bytes, decode: Callable[[memoryview], T]) -> T:
+def read_or_default(default: T, path: Path, magic: bytes, decode: Callable[[memoryview], T]) -> T:
     """Like ``read_checksummed``, but return ``default`` if the file is missing or unreadable.
 
     An unreadable file is logged as a warning. Raises StateError.
     """
-    found = read_checked(path, magic, decode)
-    if isinstance(found, Absent):
-        log.warning("%s", found.reason)
-    return default if found is None or isinstance(found, Absent) else found
+    result = read_checksummed(path, magic, decode)
+    if isinstance(result, Absent):
+        log.warning("%s", result.reason)
+    return default if result is None or isinstance(result, Absent) else result

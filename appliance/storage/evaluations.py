@@ -8,10 +8,10 @@ from msgspec import Struct
 
 from appliance.common.ids import Digest, StudyName
 from appliance.common.model_metadata import Gain, Metrics
-from appliance.storage.checksummed import read_or, write_checked
+from appliance.storage.checksummed import read_or_default, write_checksummed
 
-MOST_STUDIES = 100
-MOST_ANSWERS = 100
+MAX_STUDIES = 100
+MAX_MODELS_PER_STUDY = 100
 
 
 class LocalEvaluation(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -44,42 +44,42 @@ class EvaluationStore:
         """Load the store from the file at ``path``. Raises StateError."""
         self._path = path
         self._lock = threading.Lock()
-        self._newest: dict[StudyName, LocalEvaluation] = read_or({}, path, self._MAGIC, _decoder.decode)
+        self._latest: dict[StudyName, LocalEvaluation] = read_or_default({}, path, self._MAGIC, _decoder.decode)
 
     def get(self, study: StudyName) -> LocalEvaluation | None:
         """Return a study's evaluation, or None if it has none or was evicted by more recent studies."""
-        return self._newest.get(study)
+        return self._latest.get(study)
 
     def add(self, study: StudyName, model: Digest, metrics: Metrics) -> None:
         """Record the evaluation of a model as the study's latest. ``save`` makes it durable."""
         with self._lock:
-            former = self._newest.get(study)
-            answers = {} if former is None else former.answers
-            gain = None if former is None else former.gain
+            previous = self._latest.get(study)
+            by_model = {} if previous is None else previous.answers
+            gain = None if previous is None else previous.gain
             # If the model was evaluated before, keep any metrics of the personalized predictions with it.
-            self._put(study, LocalEvaluation(model, metrics, gain, {**answers, model: answers.get(model, metrics)}))
+            self._put(study, LocalEvaluation(model, metrics, gain, {**by_model, model: by_model.get(model, metrics)}))
 
-    def gained(self, study: StudyName, gain: Gain) -> None:
+    def add_gain(self, study: StudyName, gain: Gain) -> None:
         """Record the comparison of a global model with this site's local model."""
         with self._lock:
-            former = self._newest.get(study, LocalEvaluation(gain.model, gain.together))
-            newest = former.gain if _is_older(gain, former) else gain
-            answers = {**former.answers, gain.model: gain.answer}
-            self._put(study, LocalEvaluation(former.model, former.metrics, newest, answers))
+            previous = self._latest.get(study, LocalEvaluation(gain.model, gain.together))
+            newest = previous.gain if _is_older(gain, previous) else gain
+            by_model = {**previous.answers, gain.model: gain.effective_metrics}
+            self._put(study, LocalEvaluation(previous.model, previous.metrics, newest, by_model))
 
-    def _put(self, study: StudyName, judgement: LocalEvaluation) -> None:
-        kept = dict([*judgement.answers.items()][-MOST_ANSWERS:])
-        others = [(name, each) for name, each in self._newest.items() if name != study]
-        judgement = msgspec.structs.replace(judgement, answers=kept)
-        self._newest = dict([*others[1 - MOST_STUDIES :], (study, judgement)])
+    def _put(self, study: StudyName, evaluation: LocalEvaluation) -> None:
+        retained = dict([*evaluation.answers.items()][-MAX_MODELS_PER_STUDY:])
+        others = [(name, each) for name, each in self._latest.items() if name != study]
+        evaluation = msgspec.structs.replace(evaluation, answers=retained)
+        self._latest = dict([*others[1 - MAX_STUDIES :], (study, evaluation)])
 
-    def keep(self) -> None:
+    def save(self) -> None:
         """Write all evaluations to disk, durably. Raises StateError."""
-        write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(self._newest))
+        write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(self._latest))
 
 
-def _is_older(gain: Gain, judgement: LocalEvaluation) -> bool:
+def _is_older(gain: Gain, evaluation: LocalEvaluation) -> bool:
     """Return whether ``gain`` belongs to an older model than the gain stored in ``evaluation``."""
-    order = [*judgement.answers]
-    last = None if judgement.gain is None else judgement.gain.model
+    order = [*evaluation.answers]
+    last = None if evaluation.gain is None else evaluation.gain.model
     return gain.model in order and last in order and order.index(gain.model) < order.index(last)

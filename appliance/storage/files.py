@@ -13,12 +13,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import DiskFullError, StateError
 
 
 def write_atomically(
-    path: Path, content: bytes | Sequence[bytes | memoryview], mode: int = 0o600, *, may_replace: bool = True
+    path: Path, content: bytes | Sequence[bytes | memoryview], mode: int = 0o600, *, overwrite: bool = True
 ) -> None:
     """Replace ``path`` with ``content`` durably: after a crash at any point, it holds either the old or the new bytes.
 
@@ -29,16 +29,16 @@ def write_atomically(
     """
     temporary: str | None = None
     try:
-        handle, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
+        fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
         try:
-            os.fchmod(handle, mode)
-            _give_to_owner_of(path.parent, handle)
+            os.fchmod(fd, mode)
+            _chown_to_directory_owner(path.parent, fd)
             for part in (content,) if isinstance(content, bytes) else content:
-                write_fully(handle, part)
-            os.fsync(handle)
+                write_fully(fd, part)
+            os.fsync(fd)
         finally:
-            os.close(handle)
-        if may_replace:
+            os.close(fd)
+        if overwrite:
             os.replace(temporary, path)
         else:
             os.link(temporary, path)
@@ -47,16 +47,16 @@ def write_atomically(
         if temporary is not None:
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
-        if isinstance(error, FileExistsError) and not may_replace:
+        if isinstance(error, FileExistsError) and not overwrite:
             raise StateError(f"can't write {path}: it already exists, and was left unchanged") from None
         raise state_error("write", path, error) from error
-    fsync_folder(path.parent)
+    fsync_directory(path.parent)
 
 
-def _give_to_owner_of(folder: Path, handle: int) -> None:
+def _chown_to_directory_owner(directory: Path, fd: int) -> None:
     """When running as root, chown the file to the directory's owner, so that the service can read it."""
-    if os.geteuid() == 0 and (owner := folder.stat()).st_uid != 0:
-        os.fchown(handle, owner.st_uid, owner.st_gid)
+    if os.geteuid() == 0 and (owner := directory.stat()).st_uid != 0:
+        os.fchown(fd, owner.st_uid, owner.st_gid)
 
 
 def remove_durably(path: Path) -> None:
@@ -65,7 +65,7 @@ def remove_durably(path: Path) -> None:
         path.unlink(missing_ok=True)
     except OSError as error:
         raise state_error("remove", path, error) from error
-    fsync_folder(path.parent)
+    fsync_directory(path.parent)
 
 
 def replace_durably(source: Path, target: Path) -> None:
@@ -74,62 +74,62 @@ def replace_durably(source: Path, target: Path) -> None:
         os.replace(source, target)
     except OSError as error:
         raise state_error("replace", target, error) from error
-    fsync_folder(target.parent)
+    fsync_directory(target.parent)
 
 
-def set_aside(path: Path) -> Path:
+def quarantine(path: Path) -> Path:
     """Durably rename an unreadable file within its directory, and return the new path.
 
     The file is never deleted: another version of this program may be able to read it. Raises StateError.
     """
-    aside = unreadable_name(path)
-    replace_durably(path, aside)
-    return aside
+    target = quarantine_path(path)
+    replace_durably(path, target)
+    return target
 
 
-def unreadable_name(path: Path) -> Path:
+def quarantine_path(path: Path) -> Path:
     """Return an unused path next to ``path`` for its unreadable content."""
-    return free_name(path.with_name(f"{path.name}.unreadable"))
+    return unused_path(path.with_name(f"{path.name}.unreadable"))
 
 
-def free_name(path: Path) -> Path:
+def unused_path(path: Path) -> Path:
     """Return ``path``, with a numeric suffix if it already exists."""
     names = (path.with_name(f"{path.name}{'' if n == 1 else f'-{n}'}") for n in itertools.count(1))
     return next(name for name in names if not name.exists())
 
 
-def fsync_folder(path: Path) -> None:
+def fsync_directory(path: Path) -> None:
     """Make a directory's entries durable: fsync of a file does not cover its name. Raises StateError."""
     try:
-        handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(handle)
+            os.fsync(fd)
         finally:
-            os.close(handle)
+            os.close(fd)
     except OSError as error:
         raise state_error("fsync", path, error) from error
 
 
-def write_fully(handle: int, content: Content) -> None:
+def write_fully(fd: int, content: BytesLike) -> None:
     """Write all of ``content``: a single write may be short, for example on a nearly full disk. Raises OSError."""
     view = memoryview(content)
     while view:
-        view = view[os.write(handle, view) :]
+        view = view[os.write(fd, view) :]
 
 
-def open_folder(folder: Path) -> None:
+def prepare_directory(directory: Path) -> None:
     """Create a directory (mode 0700) if missing, and remove temporary files left by a crash. Raises StateError."""
     try:
-        if not folder.is_dir():
-            folder.mkdir(mode=0o700, parents=True)
-            fsync_folder(folder.parent)
-        for leftover in folder.glob(".*.tmp"):
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, parents=True)
+            fsync_directory(directory.parent)
+        for leftover in directory.glob(".*.tmp"):
             leftover.unlink()
     except OSError as error:
-        raise state_error("open", folder, error) from error
+        raise state_error("open", directory, error) from error
 
 
-def read_if_there(path: Path) -> bytes | None:
+def read_if_exists(path: Path) -> bytes | None:
     """Return a file's content, or None if it does not exist. Raises StateError."""
     try:
         return path.read_bytes()
@@ -139,7 +139,7 @@ def read_if_there(path: Path) -> bytes | None:
         raise state_error("read", path, error) from error
 
 
-_ADVICE = {
+_REMEDIES = {
     errno.ENOSPC: "the disk is full; free some space",
     errno.EDQUOT: "the disk quota is exceeded; free some space",
     errno.EACCES: "permission denied; chown the directory and its files to the user that runs the node",
@@ -154,64 +154,64 @@ _ADVICE = {
 
 def state_error(verb: str, path: Path, error: OSError) -> StateError:
     """Convert an OSError to a StateError that names the operation, the path and the remedy."""
-    advice = _ADVICE.get(error.errno or 0, f"system error: {error.strerror or error}")
-    kind = DiskFullError if DiskFullError.is_cause_of(error) else StateError
-    return kind(f"can't {verb} {path}: {advice}")
+    remedy = _REMEDIES.get(error.errno or 0, f"system error: {error.strerror or error}")
+    error_type = DiskFullError if DiskFullError.is_cause_of(error) else StateError
+    return error_type(f"can't {verb} {path}: {remedy}")
 
 
-_HERE = -100
+_AT_FDCWD = -100
 """Resolves relative paths against the working directory (Linux, fcntl.h)."""
-_EXCHANGE = 2
+_RENAME_EXCHANGE = 2
 """Swaps the two paths atomically (Linux, renameat2(2))."""
 
 
-def exchange_folders(folder: Path, other: Path) -> None:
+def swap_directories(directory: Path, other: Path) -> None:
     """Atomically swap two directories that have the same parent.
 
     The swap is durable after ``fsync_directory`` on the parent. Raises StateError, in which case nothing has changed.
     """
-    system = ctypes.CDLL(None, use_errno=True)
-    if system.renameat2(_HERE, os.fsencode(folder), _HERE, os.fsencode(other), _EXCHANGE):
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.renameat2(_AT_FDCWD, os.fsencode(directory), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE):
         code = ctypes.get_errno()
         if code in (errno.EINVAL, errno.ENOSYS):
             raise StateError(
-                f"can't replace {folder} atomically: its file system (NFS, for example) does not support that; copy "
-                f"{folder.parent} to a local disk, and retry there"
+                f"can't replace {directory} atomically: its file system (NFS, for example) does not support that; copy "
+                f"{directory.parent} to a local disk, and retry there"
             )
-        raise state_error("replace", folder, OSError(code, os.strerror(code)))
+        raise state_error("replace", directory, OSError(code, os.strerror(code)))
 
 
-def give_like(folder: Path, model: Path) -> None:
+def chown_like(directory: Path, reference: Path) -> None:
     """When running as root, chown a directory and its files to the owner of ``reference``. Raises StateError."""
-    owner = model.stat()
+    owner = reference.stat()
     if os.geteuid() != 0:
         return
     try:
-        for path in (folder, *folder.iterdir()):
+        for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid)
     except OSError as error:
-        raise state_error("chown", folder, error) from error
+        raise state_error("chown", directory, error) from error
 
 
-def lock_folder(folder: Path) -> int:
+def lock_directory(directory: Path) -> int:
     """Lock a state directory, creating it if needed, until the returned descriptor is closed. Raises StateError.
 
     Two processes that write the same state files would break all guarantees.
     """
-    path = folder / "lock"
+    path = directory / "lock"
     try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise state_error("open", path, error) from error
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        os.close(handle)
+        os.close(fd)
         raise StateError(
-            f"{folder} is in use by another process; stop it, or give this node its own directory"
+            f"{directory} is in use by another process; stop it, or give this node its own directory"
         ) from None
     except OSError as error:
-        os.close(handle)
+        os.close(fd)
         raise state_error("lock", path, error) from error
-    return handle
+    return fd

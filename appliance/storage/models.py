@@ -9,16 +9,16 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.common.buffers import NOTHING, encode_parts
+from appliance.common.buffers import EMPTY_VIEW, encode_parts
 from appliance.common.errors import ApplianceError
-from appliance.common.ids import Digest, Identifier, Round, StudyName, digest_of
+from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.model_metadata import Epsilon, SampleCount
 from appliance.protocol.messages import UpdateId
-from appliance.storage.checksummed import CHECK_DISK, Absent, read_checked, read_or, write_checked
+from appliance.storage.checksummed import CHECK_DISK, Absent, read_checksummed, read_or_default, write_checksummed
 from appliance.storage.files import (
-    fsync_folder,
-    open_folder,
-    read_if_there,
+    fsync_directory,
+    prepare_directory,
+    read_if_exists,
     remove_durably,
     replace_durably,
     write_atomically,
@@ -32,27 +32,27 @@ _SUFFIX = ".safetensors"
 class ModelStore:
     """A directory of models named ``<SHA-256 in hex>.safetensors``. It is created if missing. Raises StateError."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._doomed: set[Digest] = set()
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._marked: set[Digest] = set()
         self._lock = threading.Lock()
-        open_folder(folder)
+        prepare_directory(directory)
 
     def put(self, content: bytes | memoryview) -> Digest:
         """Store a model durably and return its digest. An existing file is replaced only if it is corrupt."""
-        digest = digest_of(content)
+        digest = compute_digest(content)
         with self._lock:
-            self._doomed.discard(digest)
+            self._marked.discard(digest)
         if isinstance(self.get(digest), bytes):
             # The directory entry may not be durable yet, if a process was killed right after the rename.
-            fsync_folder(self._folder)
+            fsync_directory(self._directory)
         else:
             write_atomically(self.path(digest), (content,))
         return digest
 
-    def arriving(self) -> IncomingFile:
+    def open_incoming(self) -> IncomingFile:
         """Return a temporary file for a model that is received in chunks."""
-        return IncomingFile(self._folder, self.path)
+        return IncomingFile(self._directory, self.path)
 
     def view(self, digest: Digest) -> memoryview:
         """Memory-map a model without verifying its digest. Raises ApplianceError if it is missing."""
@@ -60,29 +60,29 @@ class ModelStore:
             with self.path(digest).open("rb") as file:
                 return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         except (OSError, ValueError) as error:  # ValueError: an empty file
-            raise ApplianceError(f"{digest} can't be read in {self._folder} ({error})") from None
+            raise ApplianceError(f"{digest} can't be read in {self._directory} ({error})") from None
 
     @property
-    def longest(self) -> int:
+    def largest_size(self) -> int:
         """The size of the largest model in bytes."""
-        return max((path.stat().st_size for path in self._folder.glob(f"*{_SUFFIX}")), default=0)
+        return max((path.stat().st_size for path in self._directory.glob(f"*{_SUFFIX}")), default=0)
 
     def get(self, digest: Digest) -> bytes | Absent:
         """Return a model's bytes, verified against the digest. A corrupt file is removed."""
         path = self.path(digest)
-        content = read_if_there(path)
+        content = read_if_exists(path)
         if content is None:
-            return Absent(f"{digest} is not in {self._folder}")
-        if digest_of(content) == digest:
+            return Absent(f"{digest} is not in {self._directory}")
+        if compute_digest(content) == digest:
             return content
         remove_durably(path)
         return Absent(f"{path} did not match its digest, and was removed; {CHECK_DISK}", damaged=True)
 
-    def need(self, digest: Digest, what: str) -> bytes:
+    def require(self, digest: Digest, description: str) -> bytes:
         """Like ``get``, but raise ApplianceError if the model is missing. ``description`` names it in the error."""
         content = self.get(digest)
         if isinstance(content, Absent):
-            raise ApplianceError(f"{what} is missing: {content.reason}")
+            raise ApplianceError(f"{description} is missing: {content.reason}")
         return content
 
     def has(self, digest: Digest) -> bool:
@@ -93,22 +93,22 @@ class ModelStore:
         """Return the digests of all stored models."""
         return frozenset(
             "sha256:" + path.stem
-            for path in self._folder.glob(f"*{_SUFFIX}")
+            for path in self._directory.glob(f"*{_SUFFIX}")
             if _DIGEST.fullmatch("sha256:" + path.stem)
         )
 
-    def doom(self, digests: Collection[Digest]) -> None:
+    def mark_for_deletion(self, digests: Collection[Digest]) -> None:
         """Mark models for ``delete_marked``. ``put`` clears the mark, because a model may be proposed again."""
         with self._lock:
-            self._doomed |= set(digests)
+            self._marked |= set(digests)
 
-    def sweep(self) -> None:
+    def delete_marked(self) -> None:
         """Delete all marked models, durably."""
         while True:
             with self._lock:
-                if not self._doomed:
+                if not self._marked:
                     return
-                remove_durably(self.path(self._doomed.pop()))
+                remove_durably(self.path(self._marked.pop()))
 
     def path(self, digest: Digest) -> Path:
         """Return the path for a digest, whether or not the file exists.
@@ -118,7 +118,7 @@ class ModelStore:
         match = _DIGEST.fullmatch(digest)
         if match is None:
             raise ValueError("not a digest")
-        return self._folder / (match[1] + _SUFFIX)
+        return self._directory / (match[1] + _SUFFIX)
 
 
 class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
@@ -140,7 +140,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     samples: SampleCount
     counts: bytes
     epsilon: Epsilon = 0.0
-    weights: memoryview = NOTHING
+    weights: memoryview = EMPTY_VIEW
 
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):
@@ -162,20 +162,20 @@ class UpdateStore:
 
     _MAGIC = b"p2pfl-node kept update 2\n"
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / "update"
-        self.weights = ModelStore(folder)
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "update"
+        self.weights = ModelStore(directory)
 
-    def keep(self, update: PendingUpdate, weights: Digest) -> None:
+    def save(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace the pending update, durably. Its weights must already be stored; they are not read."""
-        record = _Record(msgspec.structs.replace(update, weights=NOTHING), weights)
-        write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(record))
-        self._remove_weights(but=weights)
+        record = _Record(msgspec.structs.replace(update, weights=EMPTY_VIEW), weights)
+        write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(record))
+        self._remove_weights(keep=weights)
 
     def get(self) -> PendingUpdate | Absent:
         """Return the pending update. An unreadable one is quarantined, and must be retrained."""
-        beside = self._path.parent.glob(f"*{_SUFFIX}")
-        record = read_checked(self._path, self._MAGIC, _record_decoder.decode, with_it=beside)
+        weight_files = self._path.parent.glob(f"*{_SUFFIX}")
+        record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
         if not isinstance(record, _Record):
             return record or Absent("there is no pending update")
         weights = self.weights.get(record.weights)
@@ -184,14 +184,14 @@ class UpdateStore:
             return Absent(weights.reason, damaged=True)
         return msgspec.structs.replace(record.update, weights=memoryview(weights))
 
-    def drop(self) -> None:
+    def clear(self) -> None:
         """Remove the pending update, if any, durably."""
         remove_durably(self._path)
         self._remove_weights()
 
-    def _remove_weights(self, but: Digest = "") -> None:
-        self.weights.doom(self.weights.digests() - {but})
-        self.weights.sweep()
+    def _remove_weights(self, keep: Digest = "") -> None:
+        self.weights.mark_for_deletion(self.weights.digests() - {keep})
+        self.weights.delete_marked()
 
 
 class Residual(Struct, frozen=True, forbid_unknown_fields=True):
@@ -220,35 +220,35 @@ class ResidualStore:
 
     _MAGIC = b"p2pfl-node residual 1\n"
 
-    def __init__(self, folder: Path) -> None:
-        self._path, self._next = folder / "residual", folder / "residual.next"
-        open_folder(folder)
+    def __init__(self, directory: Path) -> None:
+        self._path, self._next = directory / "residual", directory / "residual.next"
+        prepare_directory(directory)
         for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
-            read_or(None, path, self._MAGIC, _residual_decoder.decode)
+            read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
 
     def get(self) -> Residual | Absent:
         """Return the residual of the last aggregated update. An unreadable one is quarantined."""
-        return read_checked(self._path, self._MAGIC, _residual_decoder.decode) or Absent("no residual is stored")
+        return read_checksummed(self._path, self._MAGIC, _residual_decoder.decode) or Absent("no residual is stored")
 
     def put_next(self, residual: Residual) -> None:
         """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
-        write_checked(self._next, self._MAGIC, *encode_parts(residual))
+        write_checksummed(self._next, self._MAGIC, *encode_parts(residual))
 
-    def settle(self, update_id: bytes, key_id: bytes) -> Absent | None:
+    def resolve_next(self, update_id: bytes, key_id: bytes) -> Absent | None:
         """Promote the tentative residual if its update was accepted under the key of the round just committed.
 
         Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent. Returns the reason
         if the tentative residual was unreadable.
         """
-        found = read_checked(self._next, self._MAGIC, _residual_decoder.decode)
-        if found is None or isinstance(found, Absent):
-            return found
-        if (found.update_id, found.key_id) == (update_id, key_id):
+        tentative = read_checksummed(self._next, self._MAGIC, _residual_decoder.decode)
+        if tentative is None or isinstance(tentative, Absent):
+            return tentative
+        if (tentative.update_id, tentative.key_id) == (update_id, key_id):
             replace_durably(self._next, self._path)
         else:
             remove_durably(self._next)
         return None
 
-    def drop(self) -> None:
+    def clear(self) -> None:
         """Remove the residual that ``get`` returns, if any, durably."""
         remove_durably(self._path)

@@ -5,19 +5,19 @@ import stat
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.storage.files import set_aside, write_atomically
+from appliance.storage.files import quarantine, write_atomically
 
-_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+_GROUP_OR_WORLD = stat.S_IRWXG | stat.S_IRWXO
 
 
-def read_guarded(path: Path) -> bytes:
+def read_secret(path: Path) -> bytes:
     """Read a secret file.
 
     Raises:
         OperatorError: it is unreadable, or has group or world permissions.
     """
     content = read_file(path)
-    if path.stat().st_mode & _OTHERS:
+    if path.stat().st_mode & _GROUP_OR_WORLD:
         raise OperatorError(f"{path}: this secret is accessible to other users; run: chmod 600 {path}")
     return content
 
@@ -35,7 +35,7 @@ def read_file(path: Path) -> bytes:
 SEED_BYTES = 32
 
 
-def seed(path: Path) -> bytes:
+def load_or_create_seed(path: Path) -> bytes:
     """Return the node's 32-byte secret seed, generating it (mode 0600) at first use.
 
     A file of the wrong length is quarantined and replaced.
@@ -44,10 +44,10 @@ def seed(path: Path) -> bytes:
         OperatorError: the file is accessible to other users, or can't be read or written.
     """
     if path.exists():
-        content = read_guarded(path)
+        content = read_secret(path)
         if len(content) == SEED_BYTES:
             return content
-        set_aside(path)
+        quarantine(path)
     content = secrets.token_bytes(SEED_BYTES)
     write_atomically(path, content, 0o600)
     return content

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 
 SOCKET = Path("/run/systemd/journal/socket")
 MESSAGE_LIMIT = 16_384
@@ -27,14 +27,14 @@ class PlainFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
         """Format the record with its message sanitized."""
-        record.message = shown(record.message)
+        record.message = escape_unprintable(record.message)
         return super().formatMessage(record)
 
     def formatException(  # noqa: N802 - overrides logging.Formatter
         self, ei: tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
     ) -> str:
         """Format the traceback with each line sanitized."""
-        return "\n".join(map(shown, super().formatException(ei).splitlines()))
+        return "\n".join(map(escape_unprintable, super().formatException(ei).splitlines()))
 
 
 class JournalHandler(logging.Handler):
@@ -44,7 +44,7 @@ class JournalHandler(logging.Handler):
     can be overridden per record through ``extra``.
     """
 
-    ABOUT = ("peer", "round", "term")
+    EXTRA_FIELDS = ("peer", "round", "term")
 
     def __init__(self, path: Path = SOCKET) -> None:
         """Raises OSError if no journal listens at ``path``."""
@@ -52,9 +52,9 @@ class JournalHandler(logging.Handler):
         self.setFormatter(PlainFormatter("%(message)s"))  # level and name have their own fields
         self.context: Callable[[], Fields] = dict
         self._path = str(path)
-        self._lost = 0
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as trial:
-            trial.connect(self._path)
+        self._dropped = 0
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            probe.connect(self._path)
         # Left unconnected: after a restart, the journal listens on a new socket at the same path.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
@@ -62,10 +62,10 @@ class JournalHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Send one entry. Entries that the journal rejects are dropped, and their count is logged when it recovers."""
         try:
-            if self._lost and self._send(self._entry(_lost(self._lost))):
-                self._lost = 0
-            if self._lost or not self._send(self._entry(record)):
-                self._lost += 1
+            if self._dropped and self._send(self._encode_entry(_dropped_record(self._dropped))):
+                self._dropped = 0
+            if self._dropped or not self._send(self._encode_entry(record)):
+                self._dropped += 1
         except Exception:
             self.handleError(record)
 
@@ -82,31 +82,31 @@ class JournalHandler(logging.Handler):
         self._socket.close()
         super().close()
 
-    def _entry(self, record: logging.LogRecord) -> bytes:
-        about = {name: getattr(record, name) for name in self.ABOUT if hasattr(record, name)}
+    def _encode_entry(self, record: logging.LogRecord) -> bytes:
+        extra = {name: getattr(record, name) for name in self.EXTRA_FIELDS if hasattr(record, name)}
         fields: dict[str, object] = {
-            "MESSAGE": _bounded(self.format(record)),
+            "MESSAGE": _truncate(self.format(record)),
             "PRIORITY": PRIORITIES.get(record.levelno, 6),
             "SYSLOG_IDENTIFIER": "p2pfl-node",
             "CODE_MODULE": record.name,
         }
-        fields |= {f"P2PFL_{name.upper()}": value for name, value in {**self.context(), **about}.items()}
-        return b"".join(_field(name, str(value).encode(errors="replace")) for name, value in fields.items())
+        fields |= {f"P2PFL_{name.upper()}": value for name, value in {**self.context(), **extra}.items()}
+        return b"".join(_encode_field(name, str(value).encode(errors="replace")) for name, value in fields.items())
 
 
-def _lost(count: int) -> logging.LogRecord:
+def _dropped_record(count: int) -> logging.LogRecord:
     text = f"dropped {count} log line{'s' if count > 1 else ''}: the journal was busy or unavailable"
     return logging.makeLogRecord({"name": __name__, "levelno": logging.WARNING, "msg": text})
 
 
-def _bounded(text: str) -> str:
+def _truncate(text: str) -> str:
     content = text.encode(errors="replace")
     if len(content) <= MESSAGE_LIMIT:
         return text
     return content[:MESSAGE_LIMIT].decode(errors="ignore") + " ..."
 
 
-def _field(name: str, value: bytes) -> bytes:
+def _encode_field(name: str, value: bytes) -> bytes:
     """Encode a field as ``NAME=value``, or in the length-prefixed form if the value contains a newline."""
     if b"\n" in value:
         return name.encode() + b"\n" + struct.pack("<Q", len(value)) + value + b"\n"

@@ -4,9 +4,9 @@ import os
 
 from sdnotify import SystemdNotifier
 
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 
-LONGEST = 1000
+MAX_STATUS_CHARS = 1000
 """Maximum status length in characters: up to 4,000 bytes in UTF-8. systemd ignores messages over 4,096 bytes."""
 
 
@@ -32,10 +32,10 @@ class Notifier:
 
     def status(self, line: str) -> None:
         """Set the line in ``systemctl status``. It is sent only if it has changed, or if the last attempt failed."""
-        if line != self._last_status and self._notify(f"STATUS={shown(line)}"[:LONGEST]):
+        if line != self._last_status and self._notify(f"STATUS={escape_unprintable(line)}"[:MAX_STATUS_CHARS]):
             self._last_status = line
 
-    def alive(self) -> None:
+    def ping_watchdog(self) -> None:
         """Ping the watchdog."""
         self._notify("WATCHDOG=1")
 

@@ -16,13 +16,13 @@ import torch
 from msgspec import Meta, Struct
 from torch import Tensor
 
-from appliance.aggregation.serialization import Array, layout_of, parse, serialise
+from appliance.aggregation.serialization import Array, parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, Round, digest_of
+from appliance.common.ids import Digest, Round, compute_digest
 from appliance.common.model_metadata import TensorLayout
 from appliance.common.settings import Training
-from appliance.storage.checksummed import Absent, read_checked, write_checked
-from appliance.storage.files import open_folder, remove_durably
+from appliance.storage.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.storage.files import prepare_directory, remove_durably
 from appliance.trainer.optimizers import LocalOptimizer
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.shared_tensors import Network
@@ -44,75 +44,79 @@ class TrainingState(Struct, frozen=True):
     tensors: bytes | memoryview
 
 
-_MODEL, _STEPS = "model.", "steps."
-_AS = "\0"
+_MODEL_PREFIX, _OPTIMIZER_PREFIX = "model.", "steps."
+_SEPARATOR = "\0"
 """Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
 
-SaveState = Callable[[Callable[[], TrainingState]], None]
+CheckpointCallback = Callable[[Callable[[], TrainingState]], None]
 """Called on the training thread after each mini-batch, with a capture function that is valid only during the call."""
 
 
-def origin(settings: Training, threads: int, device: str, samples: Digest, plan: PrivacyPlan | None = None) -> Digest:
+def config_digest(
+    settings: Training, threads: int, device: str, samples: Digest, plan: PrivacyPlan | None = None
+) -> Digest:
     """Return a digest of all inputs that determine a run's result, except the round and the base model.
 
     Args:
         samples: the result of ``samples_digest``.
         plan: the privacy plan, if the study has a privacy budget.
     """
-    return digest_of(msgspec.json.encode((settings, threads, device, samples, plan)))
+    return compute_digest(msgspec.json.encode((settings, threads, device, samples, plan)))
 
 
 def samples_digest(task: Task, fingerprint: str) -> Digest:
     """Return a digest of the task and this site's training set."""
-    content = hashlib.sha256(msgspec.json.encode((fingerprint, task.shard)))
-    content.update(task.training.digest())
-    return f"sha256:{content.hexdigest()}"
+    hasher = hashlib.sha256(msgspec.json.encode((fingerprint, task.shard)))
+    hasher.update(task.training.digest())
+    return f"sha256:{hasher.hexdigest()}"
 
 
-def capture(network: Network, steps: LocalOptimizer, epoch: int, batches: int) -> TrainingState:
+def capture_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> TrainingState:
     """Return a snapshot of the network and the optimizer. All tensors are copied."""
     tensors = {
-        **{f"{_MODEL}{name}": tensor for name, tensor in network.state().items()},
-        **{f"{_STEPS}{name}": tensor for name, tensor in steps.state().items()},
+        **{f"{_MODEL_PREFIX}{name}": tensor for name, tensor in network.state_dict().items()},
+        **{f"{_OPTIMIZER_PREFIX}{name}": tensor for name, tensor in optimizer.state_dict().items()},
     }
-    arrays = dict(_packed(name, tensor.detach().cpu()) for name, tensor in tensors.items())
+    arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
     layout = tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays))
-    return TrainingState(epoch, batches, serialise(arrays, layout))
+    return TrainingState(epoch, batches, serialize(arrays, layout))
 
 
-def _packed(name: str, tensor: Tensor) -> tuple[str, Array]:
+def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:
     """Return a tensor as a float32 array. Other dtypes are reinterpreted, with dtype and shape appended to the name."""
     if tensor.dtype == torch.float32:
         return name, tensor.numpy()
     content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
     shape = "x".join(map(str, tensor.shape))
-    kind = str(tensor.dtype).removeprefix("torch.")
-    return f"{name}{_AS}{kind}{_AS}{shape}", np.frombuffer(content + bytes(-len(content) % 4), np.float32)
+    dtype_name = str(tensor.dtype).removeprefix("torch.")
+    return f"{name}{_SEPARATOR}{dtype_name}{_SEPARATOR}{shape}", np.frombuffer(
+        content + bytes(-len(content) % 4), np.float32
+    )
 
 
-def _unpacked(name: str, array: Array) -> tuple[str, Tensor]:
-    name, is_packed, about = name.partition(_AS)
+def _unpack_tensor(name: str, array: Array) -> tuple[str, Tensor]:
+    name, is_packed, suffix = name.partition(_SEPARATOR)
     if not is_packed:
         return name, torch.tensor(array)
-    kind, _, text = about.partition(_AS)
-    dtype, shape = getattr(torch, kind), [int(size) for size in text.split("x") if size]
+    dtype_name, _, shape_text = suffix.partition(_SEPARATOR)
+    dtype, shape = getattr(torch, dtype_name), [int(size) for size in shape_text.split("x") if size]
     if not isinstance(dtype, torch.dtype):
-        raise TypeError(f"{kind} is not a tensor's dtype")
+        raise TypeError(f"{dtype_name} is not a tensor's dtype")
     content = bytearray(array.tobytes()[: math.prod(shape) * dtype.itemsize])
     return name, torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
 
 
-def restore(state: TrainingState, network: Network, steps: LocalOptimizer) -> None:
+def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimizer) -> None:
     """Load a snapshot into a network and its optimizer. Raises RemoteError if it does not match them."""
-    arrays = parse(state.tensors, layout_of(state.tensors))
+    arrays = parse(state.tensors, read_layout(state.tensors))
     try:
-        tensors = dict(_unpacked(name, array) for name, array in arrays.items())
-        model, kept = (
-            {name.removeprefix(kind): tensor for name, tensor in tensors.items() if name.startswith(kind)}
-            for kind in (_MODEL, _STEPS)
+        tensors = dict(_unpack_tensor(name, array) for name, array in arrays.items())
+        model_state, optimizer_state = (
+            {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+            for prefix in (_MODEL_PREFIX, _OPTIMIZER_PREFIX)
         )
-        network.put(model)
-        steps.restore(kept)
+        network.load_state_dict(model_state)
+        optimizer.load_state_dict(optimizer_state)
     # PyTorch raises any of these for a mismatched state.
     except (KeyError, AttributeError, RuntimeError, TypeError, ValueError, OperatorError) as error:
         raise RemoteError("the checkpoint belongs to a different network or optimizer") from error
@@ -168,21 +172,21 @@ class CheckpointStore:
     The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / "checkpoint"
-        open_folder(folder)
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "checkpoint"
+        prepare_directory(directory)
 
-    def put(self, checkpoint: Checkpoint) -> None:
+    def save(self, checkpoint: Checkpoint) -> None:
         """Durably replace the checkpoint, without copying its tensors."""
         header = msgspec.msgpack.encode(checkpoint.header)
-        start = len(header).to_bytes(_LENGTH_BYTES, "little") + header
-        write_checked(self._path, _MAGIC, start, checkpoint.tensors)
+        prefix = len(header).to_bytes(_LENGTH_BYTES, "little") + header
+        write_checksummed(self._path, _MAGIC, prefix, checkpoint.tensors)
 
-    def get(self) -> Checkpoint | Absent:
+    def load(self) -> Checkpoint | Absent:
         """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
-        return read_checked(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
+        return read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
 
-    def drop(self) -> None:
+    def delete(self) -> None:
         """Durably delete the checkpoint, if there is one."""
         remove_durably(self._path)
 

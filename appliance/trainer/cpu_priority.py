@@ -6,7 +6,7 @@ import platform
 import struct
 import threading
 
-SLICE_S = 0.02
+TIME_SLICE_S = 0.02
 """The kernel's default slice of 1 to 3 ms lasts about one mini-batch, so threads that train on the same core evict each
 other's weights and optimizer state from the cache. With 20 ms, five nodes on two cores used 10% less CPU time per
 epoch; 100 ms gained almost nothing more."""
@@ -18,7 +18,7 @@ _KEEP_POLICY = 8
 """SCHED_FLAG_KEEP_POLICY: preserves the policy that the operator chose (``CPUSchedulingPolicy=`` in the unit)."""
 
 
-def compute_in_background(niceness: int) -> None:
+def set_background_priority(niceness: int) -> None:
     """Lower the calling thread's priority, and request time slices of ``TIME_SLICE_S``.
 
     Custom slices need Linux 6.12. RHEL 8 has an older kernel, so the service's system call filter denies the call. The
@@ -28,15 +28,15 @@ def compute_in_background(niceness: int) -> None:
         niceness: added to the current niceness. Only a privileged process may decrease it.
     """
     # On Linux, each thread has its own niceness, and is addressed by its thread id.
-    thread = threading.get_native_id()
-    nice = os.getpriority(os.PRIO_PROCESS, thread) + niceness
-    os.setpriority(os.PRIO_PROCESS, thread, nice)
-    _set_slice(min(nice, 19))
+    thread_id = threading.get_native_id()
+    nice = os.getpriority(os.PRIO_PROCESS, thread_id) + niceness
+    os.setpriority(os.PRIO_PROCESS, thread_id, nice)
+    _set_time_slice(min(nice, 19))
 
 
-def _set_slice(nice: int) -> None:
+def _set_time_slice(nice: int) -> None:
     """Request long time slices through sched_setattr(2), which ``os`` does not wrap. Errors are ignored."""
-    number = _SCHED_SETATTR.get(platform.machine())
-    if number is not None:
-        wanted = _SCHED_ATTR.pack(_SCHED_ATTR.size, 0, _KEEP_POLICY, nice, 0, round(SLICE_S * 1e9), 0, 0)
-        ctypes.CDLL(None).syscall(number, 0, wanted, 0)
+    syscall_number = _SCHED_SETATTR.get(platform.machine())
+    if syscall_number is not None:
+        attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, 0, _KEEP_POLICY, nice, 0, round(TIME_SLICE_S * 1e9), 0, 0)
+        ctypes.CDLL(None).syscall(syscall_number, 0, attributes, 0)

@@ -13,7 +13,7 @@ import numpy as np
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
 from appliance.storage.files import remove_durably, state_error
-from appliance.trainer.shards import Examples, Shard, partition, read
+from appliance.trainer.shards import Examples, Shard, partition, read_shard
 
 _DIGITS = Path(__file__).parent / "digits" / "digits.safetensors"
 _MNIST_FILES = (
@@ -40,7 +40,7 @@ def load(data: Data, cache: Path) -> Shard:
     if data.source == "table":
         raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")
     if data.source == "digits":
-        return Shard(data.shard, *cut_shard(*read(_DIGITS), data))
+        return Shard(data.shard, *cut_shard(*read_shard(_DIGITS), data))
     return _load_mnist(data, cache)
 
 
@@ -49,9 +49,9 @@ def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
 
     Reading MNIST takes longer than training on a small shard. Raises the same errors as ``load``.
     """
-    wanted = [(data, _file_of(data, cache)) for data, cache in sites if data.source == "mnist"]
-    if wanted:
-        _prepare(wanted)
+    jobs = [(data, _cache_path(data, cache)) for data, cache in sites if data.source == "mnist"]
+    if jobs:
+        _run_prepare(jobs)
 
 
 def described(data: Data) -> str:
@@ -59,17 +59,17 @@ def described(data: Data) -> str:
     if data.path is None:
         return data.source
     files = sorted(path for path in data.path.rglob("*") if path.is_file()) if data.path.is_dir() else [data.path]
-    content = hashlib.sha256()
+    hasher = hashlib.sha256()
     for path in files:
         with path.open("rb") as file:
-            content.update(hashlib.file_digest(file, "sha256").digest())
-    return f"{data.path}, {len(files)} file{'s' if len(files) > 1 else ''}, sha256:{content.hexdigest()}"
+            hasher.update(hashlib.file_digest(file, "sha256").digest())
+    return f"{data.path}, {len(files)} file{'s' if len(files) > 1 else ''}, sha256:{hasher.hexdigest()}"
 
 
 def require(data: Data) -> None:
     """Raise OperatorError if the dataset's files are missing."""
     if data.source == "mnist":
-        _fingerprint(data.path)
+        _source_fingerprint(data.path)
 
 
 def cut_shard(training: Examples, held_out: Examples, data: Data) -> tuple[Examples, Examples]:
@@ -77,30 +77,30 @@ def cut_shard(training: Examples, held_out: Examples, data: Data) -> tuple[Examp
 
     Raises OperatorError if there are more shards than examples in either set.
     """
-    for images, use in ((training, "training"), (held_out, "validation")):
+    for images, split_name in ((training, "training"), (held_out, "validation")):
         if data.shards > len(images):
             raise OperatorError(
-                f"data.shards is {data.shards}, but {data.source} has only {len(images)} {use} images to partition"
+                f"data.shards is {data.shards}, but {data.source} has only {len(images)} {split_name} images to partition"
             )
-    mine = partition(training.labels, data.shards, data.alpha, data.seed)[data.shard]
+    indices = partition(training.labels, data.shards, data.alpha, data.seed)[data.shard]
     # Strided, not contiguous: MNIST's first test images are easier than its last ones.
-    return training.take(mine), held_out.take(np.arange(data.shard, len(held_out), data.shards))
+    return training.take(indices), held_out.take(np.arange(data.shard, len(held_out), data.shards))
 
 
 def _load_mnist(data: Data, cache: Path) -> Shard:
-    path = _file_of(data, cache)
+    path = _cache_path(data, cache)
     with contextlib.suppress(OSError, ValueError):  # missing or corrupt: prepare it again
-        return Shard(data.shard, *read(path))
-    _prepare([(data, path)])
-    for old in cache.glob("shard-*.safetensors"):
-        if old != path:
-            remove_durably(old)
-    return Shard(data.shard, *read(path))
+        return Shard(data.shard, *read_shard(path))
+    _run_prepare([(data, path)])
+    for stale in cache.glob("shard-*.safetensors"):
+        if stale != path:
+            remove_durably(stale)
+    return Shard(data.shard, *read_shard(path))
 
 
-def _file_of(data: Data, cache: Path) -> Path:
+def _cache_path(data: Data, cache: Path) -> Path:
     """Return the path of a shard's cache file, creating the cache directory if needed."""
-    key = hashlib.sha256(msgspec.json.encode(data, enc_hook=str) + _fingerprint(data.path)).hexdigest()
+    key = hashlib.sha256(msgspec.json.encode(data, enc_hook=str) + _source_fingerprint(data.path)).hexdigest()
     try:
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -108,15 +108,15 @@ def _file_of(data: Data, cache: Path) -> Path:
     return cache / f"shard-{key[:32]}.safetensors"
 
 
-def _fingerprint(folder: Path | None) -> bytes:
+def _source_fingerprint(directory: Path | None) -> bytes:
     """Return the sizes and modification times of the MNIST files, which invalidate stale cache entries.
 
     Raises OperatorError if the files are missing, even if the shard is cached.
     """
-    if folder is None:
+    if directory is None:
         raise OperatorError("data.path is missing; source mnist needs the directory that contains MNIST/raw")
-    raw = folder / "MNIST" / "raw"
-    facts = []
+    raw = directory / "MNIST" / "raw"
+    entries = []
     for name in _MNIST_FILES:
         try:
             status = (raw / name).stat()
@@ -125,15 +125,17 @@ def _fingerprint(folder: Path | None) -> bytes:
                 f"data.path: {raw / name} can't be read ({error.strerror}); "
                 "data.path must be a directory with the four uncompressed IDX files of MNIST in MNIST/raw"
             ) from None
-        facts.append(f"{name} {status.st_size} {status.st_mtime_ns}")
-    return "\n".join(facts).encode()
+        entries.append(f"{name} {status.st_size} {status.st_mtime_ns}")
+    return "\n".join(entries).encode()
 
 
-def _prepare(shards: Sequence[tuple[Data, Path]]) -> None:
+def _run_prepare(shards: Sequence[tuple[Data, Path]]) -> None:
     """Run ``appliance.trainer.prepare`` in a subprocess, so that the full dataset's memory is released afterwards."""
-    wanted = [part for data, path in shards for part in (msgspec.json.encode(data, enc_hook=str).decode(), str(path))]
+    arguments = [
+        part for data, path in shards for part in (msgspec.json.encode(data, enc_hook=str).decode(), str(path))
+    ]
     # -P: never import from the daemon's working directory.
-    command = [sys.executable, "-P", "-m", "appliance.trainer.prepare", *wanted]
+    command = [sys.executable, "-P", "-m", "appliance.trainer.prepare", *arguments]
     try:
         child = subprocess.run(  # noqa: S603 - runs this interpreter, without a shell
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_PREPARE_TIMEOUT_S, check=False

@@ -6,7 +6,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Machine
 
 
-def device_of(settings: Machine) -> torch.device:
+def select_device(settings: Machine) -> torch.device:
     """Return the device configured in ``trainer.device``. Raises OperatorError if it is unavailable."""
     if settings.device == "cpu":
         return torch.device("cpu")

@@ -13,22 +13,22 @@ from torch import Tensor, nn
 
 from appliance.aggregation.counts import MOST_CASES, Counts
 from appliance.common.errors import OperatorError
-from appliance.common.model_metadata import MOST_CLASSES, MOST_METRICS, MetricNames
-from appliance.trainer.samples import Batch, split
+from appliance.common.model_metadata import MAX_CLASSES, MAX_METRICS, MetricNames
+from appliance.trainer.samples import Batch, split_indices
 from appliance.trainer.task import Task
 
-LEAST_CASES = 10
+MIN_VALIDATION_SAMPLES = 10
 """A site with fewer validation samples reports no statistics, because they could identify an individual sample."""
 
-_MOST_AT_ONCE = 500
+_MAX_BATCH_SIZE = 500
 """Samples per forward pass, which gives 4 MB of activations. Larger batches need more memory and are no faster."""
-_BATCHES_AT_ONCE = 8
+_BATCH_SIZE_FACTOR = 8
 """Maximum ratio of evaluation to training batch size. Training keeps all layers' activations; evaluation, only one."""
 
-_MOST_THREADS = 4
+_MAX_THREADS = 4
 """Each thread needs memory for the activations of its batch."""
 
-Heard = Callable[[], object]
+HeartbeatCallback = Callable[[], object]
 """Called periodically during long operations to signal liveness."""
 
 
@@ -48,32 +48,32 @@ class Evaluator:
 
         Raises OperatorError if the task's number of classes or its metric names are invalid.
         """
-        if task.classes != 0 and not 2 <= task.classes <= MOST_CLASSES:
+        if task.classes != 0 and not 2 <= task.classes <= MAX_CLASSES:
             raise OperatorError(
-                f"the task {task.name}: classes is {task.classes}; it must be 2 to {MOST_CLASSES}, or 0 for "
+                f"the task {task.name}: classes is {task.classes}; it must be 2 to {MAX_CLASSES}, or 0 for "
                 "accuracy and loss only"
             )
         try:
             names = msgspec.convert([*task.metrics], MetricNames)
         except msgspec.ValidationError:
             raise OperatorError(
-                f"the task {task.name}: its metrics are {[*task.metrics]}; at most {MOST_METRICS} are allowed, with "
+                f"the task {task.name}: its metrics are {[*task.metrics]}; at most {MAX_METRICS} are allowed, with "
                 "names of up to 40 letters, digits, spaces and %._/()-, starting with a letter or digit"
             ) from None
-        self.none = Counts.none(task.classes, names)
+        self.empty = Counts.none(task.classes, names)
         self._task = task
         self._device = device
-        self.at_once = min(_BATCHES_AT_ONCE * batch_size, _MOST_AT_ONCE)
+        self.batch_size = min(_BATCH_SIZE_FACTOR * batch_size, _MAX_BATCH_SIZE)
         # Evaluate serially if PyTorch is already multithreaded or runs on a GPU.
-        alone = threads > 1 or device.type != "cpu"
-        self._threads = 1 if alone else min(len(os.sched_getaffinity(0)), _MOST_THREADS)
+        is_serial = threads > 1 or device.type != "cpu"
+        self._threads = 1 if is_serial else min(len(os.sched_getaffinity(0)), _MAX_THREADS)
 
-    def count(
+    def evaluate(
         self,
         network: nn.Module,
         stop: Event | None = None,
-        heard: Heard | None = None,
-        places: Tensor | None = None,
+        heartbeat: HeartbeatCallback | None = None,
+        indices: Tensor | None = None,
     ) -> Counts:
         """Return the statistics of the validation set. The result does not depend on the number of threads.
 
@@ -86,76 +86,81 @@ class Evaluator:
         Raises OperatorError if the task's outputs, targets or metrics are invalid.
         """
         network.train(mode=False)
-        if places is None:
-            places = torch.arange(min(len(self._task.held_out), MOST_CASES))
-        judge = functools.partial(self._count_part, network, stop)
-        total = self.none
-        for number, counts in enumerate(
-            _judged(judge, self._task.held_out.batches(split(places, self.at_once)), self._threads)
+        if indices is None:
+            indices = torch.arange(min(len(self._task.held_out), MOST_CASES))
+        evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
+        total = self.empty
+        for index, counts in enumerate(
+            _map_batches(
+                evaluate_batch, self._task.held_out.batches(split_indices(indices, self.batch_size)), self._threads
+            )
         ):
-            if number and heard is not None:
-                heard()
+            if index and heartbeat is not None:
+                heartbeat()
             total += counts
         return total
 
-    def _count_part(self, network: nn.Module, stop: Event | None, batch: Batch) -> Counts:
+    def _evaluate_batch(self, network: nn.Module, stop: Event | None, batch: Batch) -> Counts:
         if stop is not None and stop.is_set():
-            return self.none
+            return self.empty
         # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
         with torch.no_grad():  # thread-local
             features, targets = (tensor.to(self._device) for tensor in batch)
-            return self.counted(network(self._task.inputs(features)), targets)
+            return self.score_batch(network(self._task.inputs(features)), targets)
 
-    def counted(self, outputs: Tensor, targets: Tensor) -> Counts:
+    def score_batch(self, outputs: Tensor, targets: Tensor) -> Counts:
         """Return the statistics of one batch of outputs. Raises the same errors as ``evaluate``."""
         task = self._task
-        right, loss = task.right(outputs, targets), task.loss(outputs, targets).item()
-        own = {name: self._mean(name, metric(outputs, targets), len(targets)) for name, metric in task.metrics.items()}
+        correct, loss = task.right(outputs, targets), task.loss(outputs, targets).item()
+        custom_metrics = {
+            name: self._metric_mean(name, metric(outputs, targets), len(targets))
+            for name, metric in task.metrics.items()
+        }
         means, defined = (
-            {name: mean for name, (mean, _) in own.items()},
-            {name: rows for name, (_, rows) in own.items()},
+            {name: mean for name, (mean, _) in custom_metrics.items()},
+            {name: num_samples for name, (_, num_samples) in custom_metrics.items()},
         )
-        if not 0 <= right <= len(targets):
+        if not 0 <= correct <= len(targets):
             raise OperatorError(
-                f"the task reports {right} correct predictions for {len(targets)} samples: {type(task).__name__}.right "
+                f"the task reports {correct} correct predictions for {len(targets)} samples: {type(task).__name__}.right "
                 "must return the number of correct predictions in a batch"
             )
         if not task.classes:
-            return Counts.of(len(targets), right, loss).with_own(means, defined)
+            return Counts.of(len(targets), correct, loss).with_own(means, defined)
         if outputs.shape != (len(targets), task.classes) or targets.shape != (len(targets),):
             raise OperatorError(
                 f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(outputs.shape)} "
                 f"for targets of shape {tuple(targets.shape)}; it must return one logit per class"
             )
-        classes = targets.cpu().numpy()
-        if classes.min() < 0 or classes.max() >= task.classes:
+        labels = targets.cpu().numpy()
+        if labels.min() < 0 or labels.max() >= task.classes:
             raise OperatorError(
                 f"the task {task.name} has {task.classes} classes (from 0), but a target is out of range"
             )
-        return Counts.of_classes(outputs.float().cpu().numpy(), classes, right, loss).with_own(means, defined)
+        return Counts.of_classes(outputs.float().cpu().numpy(), labels, correct, loss).with_own(means, defined)
 
-    def _mean(self, name: str, numbers: Tensor, rows: int) -> tuple[float, int]:
+    def _metric_mean(self, name: str, values: Tensor, num_samples: int) -> tuple[float, int]:
         """Return the mean and the count of the values that are not NaN."""
-        if numbers.numel() != rows:
+        if values.numel() != num_samples:
             raise OperatorError(
-                f"the task {self._task.name}: its metric {name} must return a number for each of {rows} samples, but "
-                f"returns shape {tuple(numbers.shape)}"
+                f"the task {self._task.name}: its metric {name} must return a number for each of {num_samples} samples, but "
+                f"returns shape {tuple(values.shape)}"
             )
-        numbers = numbers.float().reshape(-1)
-        known = numbers[~numbers.isnan()]
-        return known.mean().item() if len(known) else 0.0, len(known)
+        values = values.float().reshape(-1)
+        valid = values[~values.isnan()]
+        return valid.mean().item() if len(valid) else 0.0, len(valid)
 
 
-def _judged(judge: Callable[[Batch], Counts], batches: Iterable[Batch], threads: int) -> Iterator[Counts]:
+def _map_batches(evaluate_batch: Callable[[Batch], Counts], batches: Iterable[Batch], threads: int) -> Iterator[Counts]:
     """Yield the statistics of each batch in order, prefetching about one batch per thread."""
     if threads == 1:
-        yield from map(judge, batches)  # inline: PyTorch starts a new thread pool for every calling thread
+        yield from map(evaluate_batch, batches)  # inline: PyTorch starts a new thread pool for every calling thread
         return
-    waiting = deque[Future[Counts]]()
+    pending = deque[Future[Counts]]()
     with ThreadPoolExecutor(threads, "evaluate") as pool:
         for batch in batches:
-            waiting.append(pool.submit(judge, batch))
-            if len(waiting) > threads:
-                yield waiting.popleft().result()
-        for each in waiting:
-            yield each.result()
+            pending.append(pool.submit(evaluate_batch, batch))
+            if len(pending) > threads:
+                yield pending.popleft().result()
+        for future in pending:
+            yield future.result()

@@ -9,20 +9,24 @@ from torch.export import Dim, ExportedProgram
 from torch.fx import GraphModule
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, network_of
+from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Samples, Task
 
 TORCH_VERSION = str(torch.__version__)
 
-_CHECKED_WITH = (1, 2, 7)
+_VERIFY_BATCH_SIZES = (1, 2, 7)
 """Batch sizes with which the exported program is verified."""
-_LARGEST_BATCH = 2**40
+_MAX_BATCH_SIZE = 2**40
 """Without an upper bound, PyTorch 2.5 can't export a slice of a batch."""
 
 
-def program_of(
-    task: Task, model: bytes, notes: Mapping[str, str], seed: int = 0, own: PersonalizedModel | None = None
+def export_program(
+    task: Task,
+    model: bytes,
+    extra_files: Mapping[str, str],
+    seed: int = 0,
+    personalized: PersonalizedModel | None = None,
 ) -> bytes:
     """Return a .pt2 archive whose program maps a batch of raw features to predictions.
 
@@ -44,52 +48,52 @@ def program_of(
         RemoteError: the model does not match the network's layout.
         OperatorError: the export fails, would contain this site's samples, or changes the predictions.
     """
-    answers = Network(task, seed).load(model)
-    if own is not None:
-        own_network = network_of(own.kind, own.model, Network(task, seed).load)
-        answers = EnsembleModule(answers, own_network, own.part)
-    network = _Program(task, answers).train(mode=False)
+    predictor = Network(task, seed).load(model)
+    if personalized is not None:
+        local_network = load_local_network(personalized.kind, personalized.model, Network(task, seed).load)
+        predictor = EnsembleModule(predictor, local_network, personalized.weights)
+    network = _Program(task, predictor).train(mode=False)
     # Zeros, because the archive stores the example. An example of one sample would fix the batch size at 1.
-    example = torch.zeros_like(_rows(task, 3))
+    example = torch.zeros_like(_validation_features(task, 3))
     try:
         # The default of ``strict`` depends on PyTorch's version.
-        shapes = ({0: Dim("batch", max=_LARGEST_BATCH)},)
+        shapes = ({0: Dim("batch", max=_MAX_BATCH_SIZE)},)
         program = torch.export.export(network, (example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
         # PyTorch raises many exception types for networks that it can't export.
         first_line = next(iter(str(error).splitlines()), type(error).__name__)
         raise OperatorError(f"torch.export can't export the network of the task {task.name}: {first_line}") from error
-    _require_no_rows(task, program)
+    _check_no_data_leak(task, program)
     _remove_stack_traces(program)
     file = io.BytesIO()
-    torch.export.save(program, file, extra_files=dict(notes))
+    torch.export.save(program, file, extra_files=dict(extra_files))
     content = file.getvalue()
-    again = torch.export.load(io.BytesIO(content)).module()
+    reloaded = torch.export.load(io.BytesIO(content)).module()
     with torch.inference_mode():
-        for inputs in (_rows(task, size) for size in _CHECKED_WITH):
-            if not torch.allclose(again(inputs), network(inputs), rtol=1e-5, atol=1e-6):
+        for inputs in (_validation_features(task, size) for size in _VERIFY_BATCH_SIZES):
+            if not torch.allclose(reloaded(inputs), network(inputs), rtol=1e-5, atol=1e-6):
                 raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
     return content
 
 
-def _require_no_rows(task: Task, program: ExportedProgram) -> None:
+def _check_no_data_leak(task: Task, program: ExportedProgram) -> None:
     """Raise OperatorError if a tensor of the program shares storage with the task's samples.
 
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
-    in_memory = [rows for rows in (task.training, task.held_out) if isinstance(rows, Samples)]
-    data = [_addresses(tensor) for rows in in_memory for tensor in (rows.features, rows.targets)]
+    in_memory = [dataset for dataset in (task.training, task.held_out) if isinstance(dataset, Samples)]
+    data_ranges = [_storage_range(tensor) for dataset in in_memory for tensor in (dataset.features, dataset.targets)]
     for name, tensor in {**program.state_dict, **program.constants}.items():
         if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
-            start, end = _addresses(tensor)
-            if any(max(start, first) < min(end, last) for first, last in data):
+            start, end = _storage_range(tensor)
+            if any(max(start, first) < min(end, last) for first, last in data_ranges):
                 raise OperatorError(
                     f"the task {task.name} uses a view of this site's data as the tensor {name}, so the file would "
                     "contain the data; nothing was written"
                 )
 
 
-def _addresses(tensor: Tensor) -> tuple[int, int]:
+def _storage_range(tensor: Tensor) -> tuple[int, int]:
     storage = tensor.untyped_storage()
     return storage.data_ptr(), storage.data_ptr() + storage.nbytes()
 
@@ -102,10 +106,10 @@ def _remove_stack_traces(program: ExportedProgram) -> None:
                 node.meta.pop("stack_trace", None)
 
 
-def _rows(task: Task, count: int) -> torch.Tensor:
+def _validation_features(task: Task, count: int) -> torch.Tensor:
     """Return the features of ``count`` validation samples, repeating samples if there are too few."""
-    places = torch.arange(count) % len(task.held_out)
-    features, _ = next(iter(task.held_out.batches([places])))
+    indices = torch.arange(count) % len(task.held_out)
+    features, _ = next(iter(task.held_out.batches([indices])))
     return features
 
 

@@ -44,13 +44,13 @@ class Cnn(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         """Map float32 images [batch, 28, 28] with values in [0, 1] to logits [batch, 10]."""
-        found = functional.max_pool2d(functional.relu(self.convolution1(images.unsqueeze(1))), 2)
-        found = functional.max_pool2d(functional.relu(self.convolution2(found)), 2)
-        logits: Tensor = self.output(functional.relu(self.hidden(torch.flatten(found, 1))))
+        features = functional.max_pool2d(functional.relu(self.convolution1(images.unsqueeze(1))), 2)
+        features = functional.max_pool2d(functional.relu(self.convolution2(features)), 2)
+        logits: Tensor = self.output(functional.relu(self.hidden(torch.flatten(features, 1))))
         return logits
 
 
-_PIXEL = 1 / 255
+_PIXEL_SCALE = 1 / 255
 
 
 class ImageTask(Task):
@@ -62,11 +62,11 @@ class ImageTask(Task):
     classes = 10
 
     def __init__(self, shard: Shard) -> None:
-        super().__init__(_samples(shard.training), _samples(shard.held_out), shard=shard.number)
+        super().__init__(_to_samples(shard.training), _to_samples(shard.held_out), shard=shard.number)
 
     def inputs(self, features: Tensor) -> Tensor:
         """Scale the pixels to float32 in [0, 1]."""
-        return features * _PIXEL
+        return features * _PIXEL_SCALE
 
 
 class AnnTask(ImageTask):
@@ -91,20 +91,20 @@ class CnnTask(ImageTask):
 
 def ann(data: Data, options: Mapping[str, object], cache: Path) -> Task:
     """Create the task ``ann``. Raises OperatorError."""
-    return AnnTask(_shard("ann", data, options, cache))
+    return AnnTask(_load_shard("ann", data, options, cache))
 
 
 def cnn(data: Data, options: Mapping[str, object], cache: Path) -> Task:
     """Create the task ``cnn``. Raises OperatorError."""
-    return CnnTask(_shard("cnn", data, options, cache))
+    return CnnTask(_load_shard("cnn", data, options, cache))
 
 
-def _shard(name: str, data: Data, options: Mapping[str, object], cache: Path) -> Shard:
+def _load_shard(name: str, data: Data, options: Mapping[str, object], cache: Path) -> Shard:
     if options:
         raise OperatorError(f"task.options: {next(iter(options))}: the task {name} has no options")
     return datasets.load(data, cache)
 
 
-def _samples(examples: Examples) -> Samples:
+def _to_samples(examples: Examples) -> Samples:
     """Wrap the images without copying them, and convert the labels to int64 for cross entropy."""
     return Samples(torch.from_numpy(examples.images), torch.from_numpy(examples.labels.astype(np.int64)))

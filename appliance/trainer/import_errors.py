@@ -4,7 +4,7 @@ _DISTRIBUTIONS = {"dp_accounting": "dp-accounting"}
 """PyPI names of the trainer's dependencies, where they differ from the module name."""
 
 
-def import_problem(error: ImportError) -> str:
+def describe_import_error(error: ImportError) -> str:
     """Return a one-sentence description of the error, with a remedy."""
     if isinstance(error, ModuleNotFoundError) and error.name and "." not in error.name:
         name = _DISTRIBUTIONS.get(error.name, error.name)

@@ -21,13 +21,13 @@ Gradients = Sequence[Tensor | None]
 class LocalOptimizer(Protocol):
     """An optimizer that updates the parameters in place."""
 
-    def step(self, gradients: Gradients, rate: float = 1.0) -> None:
+    def step(self, gradients: Gradients, lr_factor: float = 1.0) -> None:
         """Perform one step, with the learning rate multiplied by ``lr_factor``."""
 
-    def state(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the optimizer's state as named tensors."""
 
-    def restore(self, state: Mapping[str, Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Load the ``state_dict`` of an identically configured optimizer."""
 
 
@@ -40,44 +40,45 @@ class Adam:
     def __init__(self, parameters: Sequence[Tensor], learning_rate: float) -> None:
         # Detached tensors share the parameters' storage, and autograd does not record in-place updates to them.
         self._parameters = [parameter.detach() for parameter in parameters]
-        self._first = [torch.zeros_like(parameter) for parameter in self._parameters]
-        self._second = [torch.zeros_like(parameter) for parameter in self._parameters]
-        self._counts = [torch.zeros((), device=parameter.device) for parameter in self._parameters]
+        self._exp_avgs = [torch.zeros_like(parameter) for parameter in self._parameters]
+        self._exp_avg_sqs = [torch.zeros_like(parameter) for parameter in self._parameters]
+        self._step_counts = [torch.zeros((), device=parameter.device) for parameter in self._parameters]
         self._learning_rate = learning_rate
 
-    def state(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return each parameter's step count (``count.N``) and moment estimates (``first.N``, ``second.N``)."""
-        all_ = {"count": self._counts, "first": self._first, "second": self._second}
-        return {f"{name}.{number}": tensor for name, kept in all_.items() for number, tensor in enumerate(kept)}
+        groups = {"count": self._step_counts, "first": self._exp_avgs, "second": self._exp_avg_sqs}
+        return {f"{name}.{index}": tensor for name, tensors in groups.items() for index, tensor in enumerate(tensors)}
 
-    def restore(self, state: Mapping[str, Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """See ``LocalOptimizer.load_state_dict``."""
-        for name, tensor in self.state().items():
+        for name, tensor in self.state_dict().items():
             tensor.copy_(state[name])
 
-    def step(self, gradients: Gradients, rate: float = 1.0) -> None:
+    def step(self, gradients: Gradients, lr_factor: float = 1.0) -> None:
         """Perform one step. Parameters without a gradient, and their moments, are left unchanged."""
         # The CUDA kernel rejects mixed devices or dtypes in one call.
         groups: dict[tuple[torch.device, torch.dtype], dict[int, Tensor]] = {}
-        for place, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
+        for index, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
             if gradient is not None:
-                groups.setdefault((parameter.device, parameter.dtype), {})[place] = gradient
+                groups.setdefault((parameter.device, parameter.dtype), {})[index] = gradient
         for group in groups.values():
-            self._step(group, rate)
+            self._step_group(group, lr_factor)
 
-    def _step(self, gradients: Mapping[int, Tensor], rate: float) -> None:
-        parameters, first, second, counts = (
-            [kept[place] for place in gradients] for kept in (self._parameters, self._first, self._second, self._counts)
+    def _step_group(self, gradients: Mapping[int, Tensor], lr_factor: float) -> None:
+        parameters, exp_avgs, exp_avg_sqs, step_counts = (
+            [tensors[index] for index in gradients]
+            for tensors in (self._parameters, self._exp_avgs, self._exp_avg_sqs, self._step_counts)
         )
-        torch._foreach_add_(counts, 1.0)
+        torch._foreach_add_(step_counts, 1.0)
         torch._fused_adam_(
             parameters,
             list(gradients.values()),
-            first,
-            second,
+            exp_avgs,
+            exp_avg_sqs,
             [],
-            counts,
-            lr=self._learning_rate * rate,
+            step_counts,
+            lr=self._learning_rate * lr_factor,
             beta1=0.9,
             beta2=0.999,
             weight_decay=0.0,
@@ -93,37 +94,37 @@ class TorchOptimizer:
     def __init__(self, optimizer: "Optimizer", parameters: Sequence[nn.Parameter]) -> None:
         self._optimizer = optimizer
         self._parameters = parameters
-        self._rates = [group["lr"] for group in optimizer.param_groups]
+        self._base_lrs = [group["lr"] for group in optimizer.param_groups]
 
-    def step(self, gradients: Gradients, rate: float = 1.0) -> None:
+    def step(self, gradients: Gradients, lr_factor: float = 1.0) -> None:
         """See ``LocalOptimizer.step``."""
-        for group, learning_rate in zip(self._optimizer.param_groups, self._rates, strict=True):
-            group["lr"] = learning_rate * rate
+        for group, learning_rate in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
+            group["lr"] = learning_rate * lr_factor
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
             parameter.grad = gradient
         self._optimizer.step()
         self._optimizer.zero_grad(set_to_none=True)
 
-    def state(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the numeric and tensor entries of the optimizer's per-parameter state."""
-        found = self._optimizer.state_dict()["state"]
+        per_parameter = self._optimizer.state_dict()["state"]
         return {
-            f"{number}.{name}": torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64)
-            for number, kept in found.items()
-            for name, value in kept.items()
+            f"{index}.{name}": torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64)
+            for index, entries in per_parameter.items()
+            for name, value in entries.items()
             if isinstance(value, Tensor | int | float)
         }
 
-    def restore(self, state: Mapping[str, Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """See ``LocalOptimizer.load_state_dict``."""
-        kept: dict[int, dict[str, Any]] = {}
-        for place, tensor in state.items():
-            number, _, name = place.partition(".")
-            kept.setdefault(int(number), {})[name] = tensor
-        self._optimizer.load_state_dict({**self._optimizer.state_dict(), "state": kept})
+        per_parameter: dict[int, dict[str, Any]] = {}
+        for key, tensor in state.items():
+            index, _, name = key.partition(".")
+            per_parameter.setdefault(int(index), {})[name] = tensor
+        self._optimizer.load_state_dict({**self._optimizer.state_dict(), "state": per_parameter})
 
 
-class Proximal:
+class ProximalTerm:
     """The proximal term of FedProx (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", Algorithm 2).
 
     Each step minimizes the loss plus ``mu / 2 * ||w - base||^2``, whose gradient is ``mu * (w - base)``. With non-IID
@@ -139,8 +140,8 @@ class Proximal:
         """Return the gradients plus the proximal term's. Not in place, because two gradients may be the same tensor."""
         if not self._mu:
             return gradients
-        moved = torch._foreach_sub(self._parameters, self._base)
+        deltas = torch._foreach_sub(self._parameters, self._base)
         return [
-            None if gradient is None else torch.add(gradient, pull, alpha=self._mu, out=pull)
-            for gradient, pull in zip(gradients, moved, strict=True)
+            None if gradient is None else torch.add(gradient, delta, alpha=self._mu, out=delta)
+            for gradient, delta in zip(gradients, deltas, strict=True)
         ]

@@ -18,7 +18,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
 from appliance.storage.files import write_atomically
 from appliance.trainer.datasets import cut_shard
-from appliance.trainer.shards import Examples, encode
+from appliance.trainer.shards import Examples, encode_shard
 
 
 def main() -> int:
@@ -41,13 +41,13 @@ def prepare(shards: Sequence[tuple[Data, Path]]) -> None:
     read = functools.cache(_read_mnist)
     for data, target in shards:
         training, held_out = (read(data.path, train=train) for train in (True, False))
-        write_atomically(target, encode(*cut_shard(training, held_out, data)))
+        write_atomically(target, encode_shard(*cut_shard(training, held_out, data)))
 
 
 def _read_mnist(path: Path | None, *, train: bool) -> Examples:
-    part = (path or Path()) / "MNIST/raw" / ("train" if train else "t10k")
+    prefix = (path or Path()) / "MNIST/raw" / ("train" if train else "t10k")
     try:
-        return Examples(_read_idx(f"{part}-images-idx3-ubyte", 3), _read_idx(f"{part}-labels-idx1-ubyte", 1))
+        return Examples(_read_idx(f"{prefix}-images-idx3-ubyte", 3), _read_idx(f"{prefix}-labels-idx1-ubyte", 1))
     except (OSError, ValueError) as error:
         raise OperatorError(f"data.path: can't read MNIST from {path}: {error}") from None
 

@@ -14,9 +14,9 @@ Batch = tuple[Tensor, Tensor]
 """Features for ``Task.inputs`` and targets for ``Task.loss``."""
 
 
-def split(places: Tensor, size: int) -> list[Tensor]:
+def split_indices(indices: Tensor, size: int) -> list[Tensor]:
     """Split indices into consecutive batches of at most ``size``."""
-    return [places[start : start + size] for start in range(0, len(places), size)]
+    return [indices[start : start + size] for start in range(0, len(indices), size)]
 
 
 class Rows(Protocol):
@@ -55,17 +55,17 @@ class Samples:
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:  # noqa: ARG002 - no randomness
         """See ``Rows.batches``."""
-        for chosen in places:
-            yield self.features.index_select(0, chosen), self.targets.index_select(0, chosen)
+        for indices in places:
+            yield self.features.index_select(0, indices), self.targets.index_select(0, indices)
 
     def digest(self) -> bytes:
         """Return the SHA-256 of the features and targets."""
-        content = hashlib.sha256()
+        hasher = hashlib.sha256()
         for tensor in (self.features, self.targets):
             # As integers of the same size, because NumPy has neither bfloat16 nor the 8-bit floats.
             bits = tensor.detach().view({1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, tensor.dtype))
-            content.update(np.ascontiguousarray(bits.numpy()).data)
-        return content.digest()
+            hasher.update(np.ascontiguousarray(bits.numpy()).data)
+        return hasher.digest()
 
 
 class Stored:
@@ -93,9 +93,9 @@ class Stored:
         from torch.utils.data import DataLoader  # noqa: PLC0415 - few tasks need it
 
         # The loader treats a whole batch as one item, so the worker that loads a batch also receives its seed.
-        batches: Any = _Batches(self._dataset)
-        order = [(number, chosen.tolist()) for number, chosen in enumerate(places, start=seed)]
-        for features, targets in DataLoader(batches, sampler=order, batch_size=None, num_workers=self._workers):
+        batches: Any = _SeededBatches(self._dataset)
+        sampler = [(batch_seed, indices.tolist()) for batch_seed, indices in enumerate(places, start=seed)]
+        for features, targets in DataLoader(batches, sampler=sampler, batch_size=None, num_workers=self._workers):
             yield features, torch.as_tensor(targets)
 
     def digest(self) -> bytes:
@@ -103,17 +103,17 @@ class Stored:
         return hashlib.sha256(f"{type(self._dataset).__qualname__} {len(self)}".encode()).digest()
 
 
-class _Batches:
+class _SeededBatches:
     """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
 
-    def __getitem__(self, wanted: tuple[int, list[int]]) -> Any:
+    def __getitem__(self, key: tuple[int, list[int]]) -> Any:
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
-        seed, places = wanted
+        seed, indices = key
         torch.default_generator.manual_seed(seed)
         np.random.seed(seed % 2**32)
         random.seed(seed)
-        return default_collate([self._dataset[place] for place in places])
+        return default_collate([self._dataset[index] for index in indices])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import assert_never
 
-from appliance.aggregation.serialization import serialise
+from appliance.aggregation.serialization import serialize
 from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, PrivacyError, RemoteError, StateError
 from appliance.common.ids import DataName
@@ -22,17 +22,17 @@ from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.trainer import Trainer, TrainingResult
 
-TELL_EVERY_S = 0.25
+REPORT_INTERVAL_S = 0.25
 """Interval between progress reports. The node's reply says whether to continue."""
 
-_Tell = Callable[[float, str], Ending]
+_ReportProgress = Callable[[float, str], Ending]
 """Takes the completed fraction and a problem (or ""); returns whether and how training must stop."""
 
 log = logging.getLogger(__name__)
 
 
-def trainer_for(
-    study: Study, known: Mapping[DataName, Data], machine: Machine, folder: Path, code: Path | None
+def create_trainer(
+    study: Study, datasets: Mapping[DataName, Data], machine: Machine, directory: Path, code_dir: Path | None
 ) -> Trainer:
     """Load this site's data and create a study's trainer. The caller must have checked that the study is approved.
 
@@ -46,21 +46,21 @@ def trainer_for(
         PrivacyError: the dataset requires a privacy budget, but the study has none.
     """
     name = study.task.data
-    if name not in known:
+    if name not in datasets:
         raise OperatorError(
             f"this site has no data called {name}, which the study {study.name} needs (known here: "
-            f"{', '.join(sorted(known)) or 'none'}): configure it in node.toml, under [data.{name}]"
+            f"{', '.join(sorted(datasets)) or 'none'}): configure it in node.toml, under [data.{name}]"
         )
-    limit = known[name].epsilon
+    limit = datasets[name].epsilon
     if limit is not None and study.privacy.epsilon is None:
         raise PrivacyError(
             f"the study {study.name} has no privacy budget, but this site requires one for the data {name} "
             f"([data.{name}] epsilon in node.toml): add privacy.epsilon to the study"
         )
-    task = task_loader.load(study.task, known[name], folder / "data", code)
-    log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, described(known[name]))
-    account = open_account(folder / "privacy", name, limit, study, task)
-    return Trainer(study.training, task, machine, tells_part=study.privacy.exchange == "sum", account=account)
+    task = task_loader.load(study.task, datasets[name], directory / "data", code_dir)
+    log.info("study %s (%s) uses the data %s: %s", study.name, study.digest, name, described(datasets[name]))
+    account = open_account(directory / "privacy", name, limit, study, task)
+    return Trainer(study.training, task, machine, share_subset=study.privacy.exchange == "sum", account=account)
 
 
 class Session:
@@ -74,21 +74,21 @@ class Session:
         self,
         trainer: Trainer,
         checkpoint_s: float,
-        folder: Path,
+        directory: Path,
         clock: Clock,
         *,
-        tell_every_s: float = TELL_EVERY_S,
-        own: LocalModel | None = None,
+        report_interval_s: float = REPORT_INTERVAL_S,
+        local_model: LocalModel | None = None,
     ) -> None:
         """``checkpoint_s`` is the checkpoint interval; ``directory`` holds the checkpoint. Raises StateError."""
         self.trainer = trainer
-        self.own = own
+        self.local_model = local_model
         self._checkpoint_s = checkpoint_s
-        self._checkpoints = CheckpointStore(folder)
+        self._checkpoints = CheckpointStore(directory)
         self._clock = clock
-        self._tell_every_s = tell_every_s
+        self._report_interval_s = report_interval_s
 
-    def do(self, order: WorkOrder, fetch: Callable[[], bytes], tell: _Tell) -> TrainingResult | None:
+    def execute(self, order: WorkOrder, fetch: Callable[[], bytes], report: _ReportProgress) -> TrainingResult | None:
         """Execute a work order and return its result, or None if the reply to ``report`` stopped it.
 
         ``fetch`` returns the base model. The caller must not retain the bytes, which could double the memory use.
@@ -97,107 +97,115 @@ class Session:
             OperatorError: the order can't be executed.
             RemoteError: the base model does not match this task.
         """
-        trainer, here = self.trainer, self.trainer.fingerprint
-        telling = _Telling(tell, self._clock, self._tell_every_s)
-        if order.task not in {"", here}:
-            raise OperatorError(f"the study {order.study.name} uses the task {order.task}, but this site has {here}")
+        trainer, fingerprint = self.trainer, self.trainer.fingerprint
+        reporter = _ProgressReporter(report, self._clock, self._report_interval_s)
+        if order.task not in {"", fingerprint}:
+            raise OperatorError(
+                f"the study {order.study.name} uses the task {order.task}, but this site has {fingerprint}"
+            )
         match order.kind:
             case "first":
                 return TrainingResult(trainer.initial_model(None if order.base is None else fetch()), 0, b"")
             case "describe":
                 return TrainingResult(
-                    serialise({}, ()), trainer.samples, trainer.sums().encode() if order.columns else b""
+                    serialize({}, ()), trainer.samples, trainer.column_sums().encode() if order.columns else b""
                 )
             case "judge":
-                counts = trainer.judge(fetch(), telling.stop, telling).encode()
-                kept = trainer.judge_rest(telling.stop, telling)
+                counts = trainer.evaluate_shared(fetch(), reporter.stop, reporter).encode()
+                withheld_counts = trainer.evaluate_withheld(reporter.stop, reporter)
                 return (
-                    None if telling.stop.is_set() else TrainingResult(serialise({}, ()), trainer.samples, counts, kept)
+                    None
+                    if reporter.stop.is_set()
+                    else TrainingResult(serialize({}, ()), trainer.samples, counts, withheld_counts)
                 )
             case "train":
-                return self._train(order, fetch, telling)
+                return self._train(order, fetch, reporter)
             case _:
                 assert_never(order.kind)
 
-    def _train(self, order: WorkOrder, fetch: Callable[[], bytes], telling: "_Telling") -> TrainingResult | None:
+    def _train(
+        self, order: WorkOrder, fetch: Callable[[], bytes], reporter: "_ProgressReporter"
+    ) -> TrainingResult | None:
         epochs, checkpoint_s = order.study.training.epochs, self._checkpoint_s
-        training = TrainingId(order.round, order.base or "", self.trainer.origin)
-        resume = self._left_off(training) if checkpoint_s else None
-        save_at = self._clock() + checkpoint_s
+        training_id = TrainingId(order.round, order.base or "", self.trainer.config_digest)
+        resume = self._load_checkpoint(training_id) if checkpoint_s else None
+        next_save_at = self._clock() + checkpoint_s
 
-        def progress(epoch: int, of_epoch: float) -> None:
-            telling.share = min(1.0, (epoch + of_epoch) / epochs)
+        def progress(epoch: int, epoch_fraction: float) -> None:
+            reporter.fraction = min(1.0, (epoch + epoch_fraction) / epochs)
 
         def after_batch(capture: Callable[[], TrainingState]) -> None:
-            nonlocal save_at
-            ending = telling()
+            nonlocal next_save_at
+            ending = reporter()
             # Repeating a DP-SGD run gives different weights and spends budget again, so save its final state too.
-            is_due = self._clock() >= save_at or (self.trainer.has_budget and telling.share >= 1.0)
+            is_due = self._clock() >= next_save_at or (self.trainer.has_privacy_budget and reporter.fraction >= 1.0)
             if checkpoint_s and (ending == "pause" or (not ending and is_due)):
-                telling.problem = self._save(training, capture())
+                reporter.problem = self._save_checkpoint(training_id, capture())
                 # Measured from the end of the save, so that a slow disk can't starve training.
-                save_at = self._clock() + checkpoint_s
+                next_save_at = self._clock() + checkpoint_s
 
         try:
             return self.trainer.train(
                 fetch(),
                 round=order.round,
-                stop=telling.stop,
+                stop=reporter.stop,
                 progress=progress,
                 resume=resume,
                 checkpoint=after_batch,
-                heard=telling,
+                heartbeat=reporter,
             )
         except (OperatorError, RemoteError):
             if checkpoint_s:
-                self._checkpoints.drop()  # otherwise every retry could fail from the same state
+                self._checkpoints.delete()  # otherwise every retry could fail from the same state
             raise
 
-    def _left_off(self, training: TrainingId) -> TrainingState | None:
+    def _load_checkpoint(self, training_id: TrainingId) -> TrainingState | None:
         """Return this run's checkpointed state, if any. Deletes a checkpoint that belongs to another run."""
         try:
-            found = self._checkpoints.get()
-            if isinstance(found, Absent):
-                if found.damaged:
-                    log.warning("%s", found.reason)
+            checkpoint = self._checkpoints.load()
+            if isinstance(checkpoint, Absent):
+                if checkpoint.damaged:
+                    log.warning("%s", checkpoint.reason)
                 return None
-            if found.header.training != training:
-                self._checkpoints.drop()
+            if checkpoint.header.training != training_id:
+                self._checkpoints.delete()
                 return None
         except StateError as error:
             log.warning("the checkpoint is unusable, so training starts over: %s", error)
             return None
-        log.info("resuming training for round %d from its checkpoint", training.round, extra={"round": training.round})
-        return TrainingState(found.header.epoch, found.header.batches, found.tensors)
+        log.info(
+            "resuming training for round %d from its checkpoint", training_id.round, extra={"round": training_id.round}
+        )
+        return TrainingState(checkpoint.header.epoch, checkpoint.header.batches, checkpoint.tensors)
 
-    def _save(self, training: TrainingId, state: TrainingState) -> str:
+    def _save_checkpoint(self, training_id: TrainingId, state: TrainingState) -> str:
         """Write a checkpoint; return an error message or an empty string. A failure does not stop training."""
         try:
-            self._checkpoints.put(Checkpoint(CheckpointHeader(training, state.epoch, state.batches), state.tensors))
+            self._checkpoints.save(Checkpoint(CheckpointHeader(training_id, state.epoch, state.batches), state.tensors))
         except StateError as error:
             log.warning("can't write the checkpoint: %s", error)
             return f"checkpoint: {error}"
         return ""
 
 
-class _Telling:
+class _ProgressReporter:
     """Sends rate-limited progress reports, and sets ``stop`` if a reply ends the work."""
 
-    def __init__(self, tell: _Tell, clock: Clock, every_s: float) -> None:
-        self._tell = tell
+    def __init__(self, report: _ReportProgress, clock: Clock, interval_s: float) -> None:
+        self._report = report
         self._clock = clock
-        self._every_s = every_s
-        self._at = 0.0
-        self.share = 0.0
+        self._interval_s = interval_s
+        self._next_report_at = 0.0
+        self.fraction = 0.0
         self.problem = ""
         self.stop = threading.Event()
 
     def __call__(self) -> Ending:
         """Send a report if one is due; return whether and how the work must stop."""
-        if self._clock() < self._at:
+        if self._clock() < self._next_report_at:
             return ""
-        ending = self._tell(self.share, self.problem)
-        self._at = self._clock() + self._every_s
+        ending = self._report(self.fraction, self.problem)
+        self._next_report_at = self._clock() + self._interval_s
         if ending:
             self.stop.set()
         return ending

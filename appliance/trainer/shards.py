@@ -28,17 +28,17 @@ def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed:
     """
     if not 1 <= shards <= labels.size:
         raise ValueError(f"{labels.size} samples can't be divided among {shards} shards")
-    random = np.random.default_rng(seed)
-    parts = _iid(labels.size, shards, random) if alpha is None else _dirichlet(labels, shards, alpha, random)
+    rng = np.random.default_rng(seed)
+    parts = _iid(labels.size, shards, rng) if alpha is None else _dirichlet(labels, shards, alpha, rng)
     return [np.sort(part) for part in parts]
 
 
-def _iid(samples: int, shards: int, random: np.random.Generator) -> list[Indices]:
+def _iid(samples: int, shards: int, rng: np.random.Generator) -> list[Indices]:
     """Split a random permutation into parts whose sizes differ by at most one."""
-    return np.array_split(random.permutation(samples), shards)
+    return np.array_split(rng.permutation(samples), shards)
 
 
-def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, random: np.random.Generator) -> list[Indices]:
+def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, rng: np.random.Generator) -> list[Indices]:
     """Split each class by proportions drawn from a symmetric Dirichlet distribution.
 
     Source: Yurochkin et al. 2019, "Bayesian Nonparametric Federated Learning of Neural Networks", section 4. For the
@@ -46,21 +46,21 @@ def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, random: np.
     """
     pieces: list[list[Indices]] = [[] for _ in range(shards)]
     for label in np.unique(labels):
-        members = random.permutation(np.flatnonzero(labels == label))
-        cuts = np.round(np.cumsum(_proportions(shards, alpha, random))[:-1] * members.size).astype(np.int64)
+        members = rng.permutation(np.flatnonzero(labels == label))
+        cuts = np.round(np.cumsum(_proportions(shards, alpha, rng))[:-1] * members.size).astype(np.int64)
         for shard, piece in enumerate(np.split(members, cuts)):
             pieces[shard].append(piece)
-    return _fill_empty([np.concatenate(each) for each in pieces])
+    return _fill_empty([np.concatenate(shard_pieces) for shard_pieces in pieces])
 
 
-def _proportions(shards: int, alpha: float, random: np.random.Generator) -> NDArray[np.float64]:
-    proportions: NDArray[np.float64] = random.dirichlet(np.full(shards, alpha))
+def _proportions(shards: int, alpha: float, rng: np.random.Generator) -> NDArray[np.float64]:
+    proportions: NDArray[np.float64] = rng.dirichlet(np.full(shards, alpha))
     if np.isfinite(proportions).all():
         return proportions
     # For a tiny alpha, NumPy's draw underflows to 0/0. In that limit one shard gets the whole label.
-    whole = np.zeros(shards)
-    whole[random.integers(shards)] = 1.0
-    return whole
+    one_hot = np.zeros(shards)
+    one_hot[rng.integers(shards)] = 1.0
+    return one_hot
 
 
 def _fill_empty(parts: list[Indices]) -> list[Indices]:
@@ -85,9 +85,9 @@ class Examples:
     labels: NDArray[np.uint8]
 
     def __post_init__(self) -> None:
-        right_types = self.images.dtype == self.labels.dtype == np.uint8
-        right_shapes = self.labels.ndim == 1 and self.images.shape == (self.labels.size, 28, 28)
-        if not right_types or not right_shapes or self.labels.size == 0 or self.labels.max() > 9:
+        valid_dtypes = self.images.dtype == self.labels.dtype == np.uint8
+        valid_shapes = self.labels.ndim == 1 and self.images.shape == (self.labels.size, 28, 28)
+        if not valid_dtypes or not valid_shapes or self.labels.size == 0 or self.labels.max() > 9:
             raise ValueError("expected uint8 images of 28x28 pixels with labels from 0 to 9")
 
     def __len__(self) -> int:
@@ -113,7 +113,7 @@ class Shard:
     held_out: Examples
 
 
-def encode(training: Examples, held_out: Examples) -> bytes:
+def encode_shard(training: Examples, held_out: Examples) -> bytes:
     """Serialize a shard as safetensors bytes."""
     return safetensors.numpy.save(
         {
@@ -125,7 +125,7 @@ def encode(training: Examples, held_out: Examples) -> bytes:
     )
 
 
-def read(path: Path) -> tuple[Examples, Examples]:
+def read_shard(path: Path) -> tuple[Examples, Examples]:
     """Return the training and validation examples from a file written with ``encode_shard``.
 
     Raises:

@@ -5,13 +5,13 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.serialization import Array, parse_model, serialise
+from appliance.aggregation.serialization import Array, parse_model, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import ModelLayout, TensorLayout
-from appliance.site.dtypes import float32_of
+from appliance.site.dtypes import to_float32
 from appliance.trainer.task import Task
 
-_VARIANCE = "running_var"
+_VARIANCE_SUFFIX = "running_var"
 """BatchNorm's variance buffer, which must not be negative because its square root is taken."""
 
 
@@ -37,10 +37,11 @@ class Network:
         if not self.parameters:
             raise OperatorError(f"the task {task.name}: its network has no trainable parameter (requires_grad)")
         self.layout: ModelLayout = tuple(
-            TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(_travelling(self.module).items())
+            TensorLayout(name, "F32", tuple(tensor.shape))
+            for name, tensor in sorted(_shared_tensors(self.module).items())
         )
-        self._first_counts = {name: counter.clone() for name, counter in _counters(self.module).items()}
-        self.tensors()
+        self._initial_counters = {name: counter.clone() for name, counter in _batch_counters(self.module).items()}
+        self.shared_tensors()
         self.is_fresh = True
 
     def load(self, model: bytes) -> nn.Module:
@@ -48,67 +49,74 @@ class Network:
 
         Raises RemoteError if the model doesn't have this layout.
         """
-        self.put(parse_model(model, self.layout))
-        held = self._held(self._first_counts)
-        for name, first in self._first_counts.items():
-            held[name].copy_(first)
+        self.load_state_dict(parse_model(model, self.layout))
+        counters = self._lookup(self._initial_counters)
+        for name, initial in self._initial_counters.items():
+            counters[name].copy_(initial)
         return self.module
 
-    def content(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Return the model as safetensors bytes, always float32. Raises OperatorError."""
-        return serialise({name: float32_of(name, tensor) for name, tensor in self.tensors().items()}, self.layout)
+        return serialize(
+            {name: to_float32(name, tensor) for name, tensor in self.shared_tensors().items()}, self.layout
+        )
 
-    def tensors(self) -> dict[str, Tensor]:
+    def shared_tensors(self) -> dict[str, Tensor]:
         """Return the module's shared tensors, detached. Raises OperatorError."""
-        found = self._held(tensor.name for tensor in self.layout)
-        for name, tensor in found.items():
+        tensors = self._lookup(tensor.name for tensor in self.layout)
+        for name, tensor in tensors.items():
             if not tensor.is_floating_point():
                 raise OperatorError(
                     f"the network's tensor {name} has dtype {tensor.dtype}, but only real tensors can be shared; store "
                     "the real and imaginary parts as two tensors"
                 )
-        return found
+        return tensors
 
-    def state(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the shared tensors and BatchNorm's batch counters, which is the state needed to resume training."""
-        return {**self.tensors(), **self._held(self._first_counts)}
+        return {**self.shared_tensors(), **self._lookup(self._initial_counters)}
 
-    def put(self, values: Mapping[str, Array | Tensor]) -> None:
+    def load_state_dict(self, values: Mapping[str, Array | Tensor]) -> None:
         """Overwrite all shared tensors, and those batch counters that are present in ``values``."""
         self.is_fresh = False
         with torch.no_grad():
-            names = [*(tensor.name for tensor in self.layout), *(name for name in self._first_counts if name in values)]
-            for name, tensor in self._held(names).items():
+            names = [
+                *(tensor.name for tensor in self.layout),
+                *(name for name in self._initial_counters if name in values),
+            ]
+            for name, tensor in self._lookup(names).items():
                 value = values[name]
                 tensor.copy_(value if isinstance(value, Tensor) else torch.tensor(value))
-                if name.endswith(_VARIANCE):  # quantization or a server optimizer may have made it negative
+                if name.endswith(_VARIANCE_SUFFIX):  # quantization or a server optimizer may have made it negative
                     tensor.clamp_(min=0.0)
 
-    def _held(self, names: Iterable[str]) -> dict[str, Tensor]:
+    def _lookup(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Return tensors by name, detached. Not cached, because a custom training loop may replace them."""
         parameters = dict(self.module.named_parameters(remove_duplicate=False))
-        held = {**parameters, **dict(self.module.named_buffers(remove_duplicate=False))}
+        tensors = {**parameters, **dict(self.module.named_buffers(remove_duplicate=False))}
         try:
-            return {name: held[name].detach() for name in names}
+            return {name: tensors[name].detach() for name in names}
         except KeyError as missing:
             raise OperatorError(
                 f"the network's tensor {missing.args[0]} is missing; it was removed during training"
             ) from None
 
 
-def _travelling(module: nn.Module) -> dict[str, Tensor]:
-    trained: dict[str, Tensor] = {
+def _shared_tensors(module: nn.Module) -> dict[str, Tensor]:
+    trainable: dict[str, Tensor] = {
         name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad
     }
-    kept = module.state_dict(keep_vars=True)
+    persistent = module.state_dict(keep_vars=True)
     # BatchNorm's running statistics are shared. Its batch counters are integers and stay local.
     statistics = {
-        name: buffer for name, buffer in module.named_buffers() if name in kept and buffer.is_floating_point()
+        name: buffer for name, buffer in module.named_buffers() if name in persistent and buffer.is_floating_point()
     }
-    return {**trained, **statistics}
+    return {**trainable, **statistics}
 
 
-def _counters(module: nn.Module) -> dict[str, Tensor]:
+def _batch_counters(module: nn.Module) -> dict[str, Tensor]:
     """Return BatchNorm's batch counters. They are reset before each training run, for reproducibility."""
-    kept = module.state_dict(keep_vars=True)
-    return {name: buffer for name, buffer in module.named_buffers() if name in kept and not buffer.is_floating_point()}
+    persistent = module.state_dict(keep_vars=True)
+    return {
+        name: buffer for name, buffer in module.named_buffers() if name in persistent and not buffer.is_floating_point()
+    }

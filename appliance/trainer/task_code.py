@@ -14,7 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.settings import TaskSettings
 
-GROUP = "p2pfl_node.tasks"
+ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""
 BUILT_IN = {
     "ann": "appliance.trainer.image_tasks:ann",
@@ -23,17 +23,17 @@ BUILT_IN = {
 }
 
 
-def place_of(name: str) -> str:
+def resolve_factory(name: str) -> str:
     """Return a task's factory as ``module:attribute``. Raises OperatorError if there is no such task."""
     if name in BUILT_IN or ":" in name:
         return BUILT_IN.get(name, name)
-    for found in importlib.metadata.entry_points(group=GROUP, name=name):
-        return found.value
-    known = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=GROUP).names})
-    raise OperatorError(f"task.name: there is no task {name}; use one of {', '.join(known)}, or MODULE:FACTORY")
+    for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
+        return entry_point.value
+    available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
+    raise OperatorError(f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY")
 
 
-def code_digest(name: str, folder: Path | None) -> Digest | None:
+def code_digest(name: str, code_dir: Path | None) -> Digest | None:
     """Return the SHA-256 of the source of a task's module, or of its whole package; None for a built-in task.
 
     Args:
@@ -44,75 +44,79 @@ def code_digest(name: str, folder: Path | None) -> Digest | None:
     """
     if name in BUILT_IN:
         return None
-    top = place_of(name).partition(":")[0].partition(".")[0]
-    root = _source(top, folder)
+    top_module = resolve_factory(name).partition(":")[0].partition(".")[0]
+    root = _find_source(top_module, code_dir)
     files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
-    content = hashlib.sha256()
+    hasher = hashlib.sha256()
     for file in files:
-        inner = hashlib.sha256(file.read_bytes()).hexdigest()
-        content.update(f"{inner}  {file.relative_to(root.parent).as_posix()}\n".encode())
-    return f"sha256:{content.hexdigest()}"
+        file_hash = hashlib.sha256(file.read_bytes()).hexdigest()
+        hasher.update(f"{file_hash}  {file.relative_to(root.parent).as_posix()}\n".encode())
+    return f"sha256:{hasher.hexdigest()}"
 
 
-def _source(module: str, folder: Path | None) -> Path:
-    if folder is not None and str(folder) not in sys.path:
-        sys.path.append(str(folder))  # last, so that it can't shadow installed modules
+def _find_source(module: str, code_dir: Path | None) -> Path:
+    if code_dir is not None and str(code_dir) not in sys.path:
+        sys.path.append(str(code_dir))  # last, so that it can't shadow installed modules
     try:
-        found = importlib.util.find_spec(module)
+        spec = importlib.util.find_spec(module)
     except (ImportError, ValueError):
-        found = None
-    if found is None or found.origin is None or not found.origin.endswith(".py"):
-        where = (
-            f"it is neither installed nor in {folder}" if folder else "it is not installed, and studies.code is not set"
+        spec = None
+    if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
+        reason = (
+            f"it is neither installed nor in {code_dir}"
+            if code_dir
+            else "it is not installed, and studies.code is not set"
         )
-        raise OperatorError(f"task.name: the module {module} is not on this machine: {where}")
-    return Path(found.origin)
+        raise OperatorError(f"task.name: the module {module} is not on this machine: {reason}")
+    return Path(spec.origin)
 
 
-def differences(task: TaskSettings, folder: Path | None) -> list[str]:
+def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
     try:
-        here = code_digest(task.name, folder)
+        actual = code_digest(task.name, code_dir)
     except OperatorError as error:
         return [str(error)]
-    found = []
-    if here is not None and task.code is None:
-        found.append(f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{here}"')
-    elif here != task.code:
-        found.append(
-            f"task.code: the study needs {task.code}, but the code of {task.name} here is {here or 'built in'}"
+    mismatches = []
+    if actual is not None and task.code is None:
+        mismatches.append(
+            f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{actual}"'
         )
-    return [*found, *_packages(task.packages.items()), *_files(task.files.items(), folder)]
+    elif actual != task.code:
+        mismatches.append(
+            f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
+        )
+    return [*mismatches, *_package_mismatches(task.packages.items()), *_file_mismatches(task.files.items(), code_dir)]
 
 
-def _packages(wanted: Iterable[tuple[str, str]]) -> Iterable[str]:
-    for package, version in wanted:
+def _package_mismatches(required: Iterable[tuple[str, str]]) -> Iterable[str]:
+    for package, version in required:
         try:
-            here = importlib.metadata.version(package)
+            actual = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:
-            here = "not installed"
-        if here.partition("+")[0] != version:
-            yield f"task.packages: the study needs {package} {version}, but here it is {here}"
+            actual = "not installed"
+        if actual.partition("+")[0] != version:
+            yield f"task.packages: the study needs {package} {version}, but here it is {actual}"
 
 
-def _files(wanted: Iterable[tuple[str, Digest]], folder: Path | None) -> Iterable[str]:
-    for name, digest in wanted:
-        if folder is None:
+def _file_mismatches(required: Iterable[tuple[str, Digest]], code_dir: Path | None) -> Iterable[str]:
+    for name, digest in required:
+        if code_dir is None:
             yield f"task.files: the study needs {name}, but its directory, studies.code, is not set in node.toml"
             continue
-        path = folder / name
+        path = code_dir / name
         try:
             with path.open("rb") as file:
-                here = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+                actual = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
         except OSError as error:
             yield f"task.files: {path} can't be read ({error.strerror})"
             continue
-        if here != digest:
-            yield f"task.files: the study needs {name} with {digest}, but {path} has {here}"
+        if actual != digest:
+            yield f"task.files: the study needs {name} with {digest}, but {path} has {actual}"
 
 
-def require(task: TaskSettings, folder: Path | None) -> None:
+def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
     """Raise OperatorError unless this site has exactly the code, files and packages that the study pins."""
-    found = differences(task, folder)
-    if found:
-        raise OperatorError("; ".join(found))
+    mismatches = find_mismatches(task, code_dir)
+    if mismatches:
+        raise OperatorError("; ".join(mismatches))

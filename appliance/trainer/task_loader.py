@@ -6,16 +6,16 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer import task_code
-from appliance.trainer.import_errors import import_problem
+from appliance.trainer.import_errors import describe_import_error
 from appliance.trainer.task import Task
 from appliance.trainer.vision import declare_operators
 
 log = logging.getLogger(__name__)
 
 
-def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = None) -> Task:
+def load(settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None = None) -> Task:
     """Import the task's module and create the task with this site's data.
 
     The task's factory is called with this site's ``Data``, the study's ``task.options``, and the cache directory.
@@ -27,10 +27,10 @@ def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = 
     Raises:
         OperatorError: the local code differs from the study's, or the task can't be created.
     """
-    task_code.require(settings, folder)
+    task_code.verify_requirements(settings, code_dir)
     if settings.code is not None:  # a plug-in
         declare_operators()
-    module, _, factory = task_code.place_of(settings.name).partition(":")
+    module, _, factory = task_code.resolve_factory(settings.name).partition(":")
     try:
         task = getattr(importlib.import_module(module), factory)(data, settings.options, cache)
     except OperatorError:
@@ -38,14 +38,14 @@ def load(settings: TaskSettings, data: Data, cache: Path, folder: Path | None = 
     except Exception as error:
         # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
         log.debug("the task %s can't be created", settings.name, exc_info=error)
-        why = import_problem(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
-        raise OperatorError(f"task.name: {settings.name} can't be created ({why})") from error
+        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise OperatorError(f"task.name: {settings.name} can't be created ({reason})") from error
     if not isinstance(task, Task):
         raise OperatorError(
             f"task.name: {settings.name} returned {type(task).__name__}, not an appliance.trainer.task.Task"
         )
     if len(task.class_names):
-        names = shown(", ".join(map(str, task.class_names)))[:300]
+        names = escape_unprintable(", ".join(map(str, task.class_names)))[:300]
         if len(task.class_names) != task.classes:
             raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
         log.info("classes of the task %s at this site: %s", task.name, names)

@@ -11,28 +11,39 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.aggregation.column_statistics import POOLED, ColumnSums, columns_of, columns_to_tell, with_pooled
-from appliance.aggregation.count_rounding import part_of
+from appliance.aggregation.column_statistics import (
+    POOLED_BUFFER,
+    ColumnSums,
+    column_count,
+    columns_to_report,
+    with_statistics,
+)
+from appliance.aggregation.count_rounding import subset_indices
 from appliance.aggregation.counts import MOST_CASES, Counts
-from appliance.aggregation.serialization import parse_model, serialise, size_of
+from appliance.aggregation.serialization import data_size, parse_model, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, digest_of
+from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Metrics, SampleCount
 from appliance.common.settings import Machine, Training
-from appliance.trainer.checkpoint import SaveState, TrainingState, origin, samples_digest
-from appliance.trainer.device import device_of
-from appliance.trainer.evaluation import LEAST_CASES, Evaluator, Heard
-from appliance.trainer.privacy.account_setup import require_apart
-from appliance.trainer.privacy.accounting import COLUMNS
+from appliance.trainer.checkpoint import CheckpointCallback, TrainingState, config_digest, samples_digest
+from appliance.trainer.device import select_device
+from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, Evaluator, HeartbeatCallback
+from appliance.trainer.privacy.account_setup import reject_batch_norm
+from appliance.trainer.privacy.accounting import COLUMNS_FRACTION
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
-from appliance.trainer.privacy.ledger import Account
-from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator, described, tells_quality, with_noise
+from appliance.trainer.privacy.ledger import PrivacyAccount
+from appliance.trainer.privacy.noisy_statistics import (
+    PerSampleEvaluator,
+    can_report_evaluation,
+    private_column_sums,
+    privatize_counts,
+)
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Task, fingerprint
-from appliance.trainer.training_loop import TrainingLoop, denormals_flushed, seed_all, seed_of
+from appliance.trainer.training_loop import TrainingLoop, derive_seed, flush_denormals, seed_all
 
-Progress = Callable[[int, float], None]
+ProgressCallback = Callable[[int, float], None]
 """Called on the training thread after each mini-batch, with the zero-based epoch and its completed fraction."""
 
 
@@ -74,9 +85,9 @@ class Trainer:
         task: Task,
         machine: Machine = Machine(),  # noqa: B008 - frozen
         *,
-        least_cases: int = LEAST_CASES,
-        tells_part: bool = False,
-        account: Account | None = None,
+        min_validation_samples: int = MIN_VALIDATION_SAMPLES,
+        share_subset: bool = False,
+        account: PrivacyAccount | None = None,
     ) -> None:
         """Raises OperatorError if the task's network can't be trained or evaluated, or the device is unavailable.
 
@@ -88,21 +99,23 @@ class Trainer:
         torch.set_num_threads(machine.threads)
         self._settings = settings
         self._machine = machine
-        self.device = device_of(machine)
+        self.device = select_device(machine)
         self.task = task
         self._account = account
-        self.judging = Evaluator(task, self.device, machine.threads, settings.batch_size)
-        self._tells_part = tells_part and account is None  # differential privacy already protects samples better
-        rows = min(len(task.held_out), MOST_CASES)
-        told = torch.from_numpy(part_of(rows)) if self._tells_part else torch.arange(rows)
-        self._least_cases = least_cases
-        self._may_tell = len(told) >= least_cases
-        self._told_rows = told if self._may_tell else told[:0]
+        self.evaluator = Evaluator(task, self.device, machine.threads, settings.batch_size)
+        self._share_subset = share_subset and account is None  # differential privacy already protects samples better
+        validation_size = min(len(task.held_out), MOST_CASES)
+        shared_indices = (
+            torch.from_numpy(subset_indices(validation_size)) if self._share_subset else torch.arange(validation_size)
+        )
+        self._min_validation_samples = min_validation_samples
+        self._can_share_evaluation = len(shared_indices) >= min_validation_samples
+        self._shared_indices = shared_indices if self._can_share_evaluation else shared_indices[:0]
         self.network = Network(task, settings.seed, self.device)
         if account is not None:
-            require_apart(task, self.network.module)
-            self._telling = PerSampleEvaluator(task, self.device, machine.threads, settings.batch_size)
-            self._may_tell = tells_quality(account.plan)
+            reject_batch_norm(task, self.network.module)
+            self._private_evaluator = PerSampleEvaluator(task, self.device, machine.threads, settings.batch_size)
+            self._can_share_evaluation = can_report_evaluation(account.plan)
         self.samples = len(task.training) if account is None else account.plan.rows
         self.layout = self.network.layout
         self.fingerprint = fingerprint(task, self.layout)
@@ -123,7 +136,7 @@ class Trainer:
         return () if self._account else tuple(self.task.metrics)
 
     @property
-    def has_budget(self) -> bool:
+    def has_privacy_budget(self) -> bool:
         """Whether the study has a privacy budget."""
         return self._account is not None
 
@@ -135,16 +148,16 @@ class Trainer:
     @property
     def model_bytes(self) -> int:
         """The size of a model's tensors in bytes, excluding the header."""
-        return size_of(self.layout)
+        return data_size(self.layout)
 
     @property
-    def origin(self) -> Digest:
+    def config_digest(self) -> Digest:
         """A digest of all inputs that determine a run's result, except the round and the base model."""
         plan = self._account.plan if self._account else None
-        return origin(self._settings, self._machine.threads, self.device.type, self.learned_from, plan)
+        return config_digest(self._settings, self._machine.threads, self.device.type, self.data_digest, plan)
 
     @functools.cached_property
-    def learned_from(self) -> Digest:
+    def data_digest(self) -> Digest:
         """A digest of the task and the training set. Cached, because the data may be large and never changes."""
         return samples_digest(self.task, self.fingerprint)
 
@@ -159,11 +172,11 @@ class Trainer:
         if given is None:
             # Avoid building a second network, which may take a minute and doubles the memory use.
             network = self.network if self.network.is_fresh else Network(self.task, self._settings.seed)
-            return network.content()
+            return network.to_bytes()
         try:
             arrays = parse_model(given, self.layout)
             if all(map(is_finite, arrays.values())):
-                return serialise({tensor.name: arrays[tensor.name] for tensor in self.layout}, self.layout)
+                return serialize({tensor.name: arrays[tensor.name] for tensor in self.layout}, self.layout)
             problem = "contains a value that is not finite"
         except RemoteError as error:
             problem = f"is not a model of this network: {error.reason}"
@@ -175,10 +188,10 @@ class Trainer:
         *,
         round: int,  # noqa: A002 - the standard term
         stop: Event,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         resume: TrainingState | None = None,
-        checkpoint: SaveState | None = None,
-        heard: Heard | None = None,
+        checkpoint: CheckpointCallback | None = None,
+        heartbeat: HeartbeatCallback | None = None,
     ) -> TrainingResult | None:
         """Evaluate the base model, then train from it.
 
@@ -200,106 +213,118 @@ class Trainer:
             PrivacyError: the privacy budget is spent.
         """
         if self._account is not None and resume is None:
-            self._account.require_round()
-        network, question = self.network.load(base), self._question(base)
+            self._account.check_round_budget()
+        network, query_key = self.network.load(base), self._query_key(base)
         del base  # frees as much memory as the network needs
-        counts = self._told(question, stop, heard)
-        kept = self.judge_rest(stop, heard)
+        counts = self._shared_counts(query_key, stop, heartbeat)
+        withheld_counts = self.evaluate_withheld(stop, heartbeat)
         if stop.is_set():
             return None
         network.train()
         if self.task.has_own_loop:
-            if not self.fit(round, stop, progress, heard):
+            if not self.run_custom_loop(round, stop, progress, heartbeat):
                 return None
         else:
-            fitting = self._fitting(round)
+            loop = self._create_loop(round)
             if resume is not None and progress is not None:
-                progress(resume.epoch, resume.batches / fitting.batches)
-            for epoch, share in fitting.run(resume):
+                progress(resume.epoch, resume.batches / loop.num_batches)
+            for epoch, fraction in loop.run(resume):
                 if progress is not None:
-                    progress(epoch, share)
+                    progress(epoch, fraction)
                 if checkpoint is not None:
-                    checkpoint(fitting.capture)
+                    checkpoint(loop.capture)
                 if stop.is_set():
                     return None
         self._check_finite(f"training of round {round}")
-        weights = self.network.content()
+        weights = self.network.to_bytes()
         if self._account is not None:
-            self._account.pay_round(digest_of(weights))
-        return TrainingResult(weights, self.samples, counts.encode(), kept)
+            self._account.charge_round(compute_digest(weights))
+        return TrainingResult(weights, self.samples, counts.encode(), withheld_counts)
 
-    def _fitting(self, round_: int) -> TrainingLoop:
-        what = self.task, self.network, self._settings, round_
-        return DpSgdLoop(*what, self._account) if self._account else TrainingLoop(*what)
+    def _create_loop(self, round_: int) -> TrainingLoop:
+        args = self.task, self.network, self._settings, round_
+        return DpSgdLoop(*args, self._account) if self._account else TrainingLoop(*args)
 
-    def fit(self, round_: int, stop: Event, progress: Progress | None = None, heard: Heard | None = None) -> bool:
+    def run_custom_loop(
+        self,
+        round_: int,
+        stop: Event,
+        progress: ProgressCallback | None = None,
+        heartbeat: HeartbeatCallback | None = None,
+    ) -> bool:
         """Train the network with the task's custom loop; return whether the loop finished."""
 
-        def tell(share: float) -> None:
+        def report_progress(fraction: float) -> None:
             if progress is not None:
-                progress(0, min(max(share, 0.0), 1.0) * self._settings.epochs)
-            if heard is not None:
-                heard()
+                progress(0, min(max(fraction, 0.0), 1.0) * self._settings.epochs)
+            if heartbeat is not None:
+                heartbeat()
             if stop.is_set():
                 raise _Stopped
 
-        seed_all(seed_of(self._settings.seed, round_, self.task.shard), self.device)
+        seed_all(derive_seed(self._settings.seed, round_, self.task.shard), self.device)
         try:
-            with denormals_flushed():
-                self.task.fit(self.network.module, self._settings, tell)
+            with flush_denormals():
+                self.task.fit(self.network.module, self._settings, report_progress)
         except _Stopped:
             return False
         return True
 
-    def trial(self, model: bytes) -> str:
+    def dry_run(self, model: bytes) -> str:
         """Train two mini-batches from a model and return a readable report. Raises the same errors as ``train``.
 
         Runs the first mini-batch and the last one, which may be too small for some networks.
         """
-        task, rows = self.task, len(self.task.training)
-        if columns_to_tell(model):  # in a cluster, these statistics come from all sites
-            model = with_pooled(model, ColumnSums.of(self._table).pooled())
+        task, train_size = self.task, len(self.task.training)
+        if columns_to_report(model):  # in a cluster, these statistics come from all sites
+            model = with_statistics(model, ColumnSums.from_table(self._table).pooled_statistics())
         self.network.load(model).train()
-        learned = "not run (custom training loop)"
+        batch_summary = "not run (custom training loop)"
         if not task.has_own_loop:
-            fitting = self._fitting(0)
-            next(fitting.run())
-            learned = f"{min(self._settings.batch_size, rows)} rows, loss {fitting.loss:.4f}"
-            if fitting.batches > 1 and self._account is None:
-                next(fitting.run(replace(fitting.capture(), batches=fitting.batches - 1)))
+            loop = self._create_loop(0)
+            next(loop.run())
+            batch_summary = f"{min(self._settings.batch_size, train_size)} rows, loss {loop.loss:.4f}"
+            if loop.num_batches > 1 and self._account is None:
+                next(loop.run(replace(loop.capture(), batches=loop.num_batches - 1)))
             self._check_finite("a mini-batch")
-        self.judging.count(self.network.module)
+        self.evaluator.evaluate(self.network.module)
         kind = f"{task.classes} classes" if task.classes else "no classification"
-        trained, all_ = (
-            sum(parameter.numel() for parameter in kept)
-            for kept in (self.network.parameters, self.network.module.parameters())
+        trainable, total = (
+            sum(parameter.numel() for parameter in parameters)
+            for parameters in (self.network.parameters, self.network.module.parameters())
         )
         size = f"{self.model_bytes / 1e6:.1f} MB" if self.model_bytes >= 1e5 else f"{self.model_bytes / 1e3:.0f} kB"
-        frozen = f", {all_ - trained} frozen" if all_ > trained else ""
+        frozen = f", {total - trainable} frozen" if total > trainable else ""
         return (
             f"  task        {self.fingerprint}, {kind}\n"
-            f"  data        {rows} training rows, {len(task.held_out)} validation rows\n"
-            f"  model       {trained} trainable parameters{frozen}; {size} per update\n"
-            f"  one batch   {learned}"
+            f"  data        {train_size} training rows, {len(task.held_out)} validation rows\n"
+            f"  model       {trainable} trainable parameters{frozen}; {size} per update\n"
+            f"  one batch   {batch_summary}"
         )
 
-    def sums(self) -> ColumnSums:
+    def column_sums(self) -> ColumnSums:
         """Return the column sums to share with other sites. Raises OperatorError if the task has no table."""
         table = self._table
         if self._account is None:
-            return ColumnSums.of(table, part_of(len(table)) if self._tells_part else None)
-        make = functools.partial(described, table, self._account.plan, self._account.chance, self.task.table_ends)
-        told = self._account.answer("columns", COLUMNS, lambda: make().encode())
-        return ColumnSums.none(table.shape[1]) if told is None else ColumnSums.parse(told, table.shape[1])
+            return ColumnSums.from_table(table, subset_indices(len(table)) if self._share_subset else None)
+        compute = functools.partial(
+            private_column_sums, table, self._account.plan, self._account.rng, self.task.table_ends
+        )
+        encoded = self._account.query("columns", COLUMNS_FRACTION, lambda: compute().encode())
+        return ColumnSums.zeros(table.shape[1]) if encoded is None else ColumnSums.parse(encoded, table.shape[1])
 
     @property
     def _table(self) -> NDArray[np.float32]:
         table = self.task.table
-        if table is None or table.shape[1] != columns_of(self.layout):
-            raise OperatorError(f"the task {self.task.name}: its table's columns don't match its network's {POOLED}")
+        if table is None or table.shape[1] != column_count(self.layout):
+            raise OperatorError(
+                f"the task {self.task.name}: its table's columns don't match its network's {POOLED_BUFFER}"
+            )
         return table
 
-    def judge(self, model: bytes, stop: Event | None = None, heard: Heard | None = None) -> Counts:
+    def evaluate_shared(
+        self, model: bytes, stop: Event | None = None, heartbeat: HeartbeatCallback | None = None
+    ) -> Counts:
         """Evaluate a model on the validation set, and return the statistics that may be shared with other sites.
 
         For ``stop`` and ``heartbeat``, see ``Evaluator.evaluate``.
@@ -308,54 +333,60 @@ class Trainer:
         evaluated.
         """
         self.network.load(model)
-        return self._told(self._question(model), stop, heard)
+        return self._shared_counts(self._query_key(model), stop, heartbeat)
 
-    def judge_rest(self, stop: Event | None = None, heard: Heard | None = None) -> bytes:
+    def evaluate_withheld(self, stop: Event | None = None, heartbeat: HeartbeatCallback | None = None) -> bytes:
         """Return the loaded model's encoded statistics on the validation samples that ``evaluate_shared`` omits.
 
         Empty unless shared statistics are restricted to a subset of the samples.
         """
-        if not self._tells_part:
+        if not self._share_subset:
             return b""
-        is_kept = torch.ones(min(len(self.task.held_out), MOST_CASES), dtype=torch.bool)
-        is_kept[self._told_rows] = False
-        return self.judging.count(self.network.module, stop, heard, is_kept.nonzero()[:, 0]).encode()
+        is_withheld = torch.ones(min(len(self.task.held_out), MOST_CASES), dtype=torch.bool)
+        is_withheld[self._shared_indices] = False
+        return self.evaluator.evaluate(self.network.module, stop, heartbeat, is_withheld.nonzero()[:, 0]).encode()
 
-    def evaluate(self, model: bytes, heard: Heard | None = None) -> Metrics:
+    def evaluate(self, model: bytes, heartbeat: HeartbeatCallback | None = None) -> Metrics:
         """Return a model's exact metrics on the whole validation set. Raises the same errors as ``evaluate_shared``."""
-        metrics = self.judging.count(self.network.load(model), heard=heard).metrics()
+        metrics = self.evaluator.evaluate(self.network.load(model), heartbeat=heartbeat).metrics()
         assert metrics is not None  # noqa: S101 - the validation set is never empty
         return metrics
 
-    def _question(self, model: bytes) -> str:
+    def _query_key(self, model: bytes) -> str:
         """Return the key under which the privacy account caches a model's evaluation."""
-        return digest_of(model) if self._account else ""
+        return compute_digest(model) if self._account else ""
 
-    def _told(self, question: str, stop: Event | None, heard: Heard | None) -> Counts:
-        none, account = Counts.none(self.classes, self.metrics), self._account
-        if not self._may_tell:
-            return none
+    def _shared_counts(self, query_key: str, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
+        empty, account = Counts.none(self.classes, self.metrics), self._account
+        if not self._can_share_evaluation:
+            return empty
         if account is None:
-            counts = self.judging.count(self.network.module, stop, heard, self._told_rows)
+            counts = self.evaluator.evaluate(self.network.module, stop, heartbeat, self._shared_indices)
             # A custom metric may be defined for only a few samples, which its sum would then reveal.
-            few = {name: 0 for name, rows in counts.defined.items() if rows < self._least_cases}
-            return dataclasses.replace(counts, own={**counts.own, **few}, defined={**counts.defined, **few})
+            suppressed = {
+                name: 0 for name, num_samples in counts.defined.items() if num_samples < self._min_validation_samples
+            }
+            return dataclasses.replace(
+                counts, own={**counts.own, **suppressed}, defined={**counts.defined, **suppressed}
+            )
 
-        def count() -> bytes:
-            counts = self._telling.count(self.network.module, stop, heard)
+        def noisy_evaluation() -> bytes:
+            counts = self._private_evaluator.evaluate(self.network.module, stop, heartbeat)
             if stop is not None and stop.is_set():
                 raise _Stopped  # the account must not cache incomplete statistics
-            return with_noise(counts, account.plan, account.chance, has_right=self._telling.has_right).encode()
+            return privatize_counts(
+                counts, account.plan, account.rng, has_accuracy=self._private_evaluator.has_accuracy
+            ).encode()
 
         try:
-            told = account.answer(question, account.plan.judging, count)
+            encoded = account.query(query_key, account.plan.evaluation_fraction, noisy_evaluation)
         except _Stopped:
-            return none
-        return none if told is None else none.parsed(told)
+            return empty
+        return empty if encoded is None else empty.parsed(encoded)
 
-    def _check_finite(self, what: str) -> None:
-        if not all(bool(torch.isfinite(tensor).all()) for tensor in self.network.tensors().values()):
+    def _check_finite(self, stage: str) -> None:
+        if not all(bool(torch.isfinite(tensor).all()) for tensor in self.network.shared_tensors().values()):
             raise OperatorError(
-                f"{what} diverged (a weight is not finite); lower training.learning_rate, which is "
+                f"{stage} diverged (a weight is not finite); lower training.learning_rate, which is "
                 f"{self._settings.learning_rate:g}"
             )

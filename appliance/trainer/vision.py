@@ -21,10 +21,10 @@ def declare_operators() -> None:
     on two missing operators that few programs call, and declaring them beforehand is enough. If the extension does
     load, it must be the one to declare them.
     """
-    found = importlib.util.find_spec("torchvision")
-    if found is not None and found.origin is not None:
+    spec = importlib.util.find_spec("torchvision")
+    if spec is not None and spec.origin is not None:
         with contextlib.suppress(OSError):
-            torch.ops.load_library(Path(found.origin).with_name("_C.so"))  # type: ignore[no-untyped-call]
+            torch.ops.load_library(Path(spec.origin).with_name("_C.so"))  # type: ignore[no-untyped-call]
     for name, schema in _OPERATORS.items():
         if not hasattr(torch.ops.torchvision, name):
             library = torch.library.Library("torchvision", "FRAGMENT")  # type: ignore[no-untyped-call]

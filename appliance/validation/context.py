@@ -13,7 +13,7 @@ from appliance.rounds.studies import Studies
 
 
 @dataclass(frozen=True, slots=True)
-class Unmasked:
+class UnmaskResult:
     """The result of this node's own unmasking of a committed masked sum.
 
     Attributes:
@@ -46,11 +46,11 @@ class Observations:
     node: NodeName
     is_signed: Callable[[SignedRequest], bool]
     is_current: Callable[[SignedRequest], bool]
-    founding_protocol: int = 1
+    bootstrap_protocol: int = 1
     stored: Container[Digest] = frozenset()
     live: Container[NodeName] = frozenset()
     cohort: Cohort | None = None
-    unmasked: Unmasked | None = None
+    unmasked: UnmaskResult | None = None
     update: FinishedUpdate | None = None
     waited_s: float = 0.0
 
@@ -67,6 +67,6 @@ class Context:
     local: Observations
 
     @property
-    def is_founding(self) -> bool:
+    def awaits_protocol(self) -> bool:
         """Whether this is a new cluster whose configured protocol version is not in the log yet."""
-        return self.studies.awaits_protocol(self.local.founding_protocol)
+        return self.studies.awaits_protocol(self.local.bootstrap_protocol)

@@ -1,7 +1,14 @@
 """Rules for entries that carry members' signatures: requests, and the protocol upgrade."""
 
-from appliance.protocol.requests import AcceptProtocol, AddMember, Promote, ProtocolUpgrade, SignedRequest, read_demand
-from appliance.protocol.versioning import PROTOCOL, SIGNED_CHANGES, news_in
+from appliance.protocol.requests import (
+    AcceptProtocol,
+    AddMember,
+    Promote,
+    ProtocolUpgrade,
+    SignedRequest,
+    decode_site_request,
+)
+from appliance.protocol.versioning import PROTOCOL_VERSION, SIGNED_CHANGES_VERSION, required_features
 from appliance.validation.context import Context
 from appliance.validation.rules import require, wait_for
 
@@ -9,12 +16,20 @@ from appliance.validation.rules import require, wait_for
 def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, unless it is a replay."""
     require(context.local.is_signed(signed), "the requesting site has not signed it")
-    request = read_demand(signed)
+    request = decode_site_request(signed)
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
     require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
     # Protocol 1 has AddMember too, but only unsigned.
-    needs = max([SIGNED_CHANGES if isinstance(request.change, AddMember) else 1, *news_in(request.change).values()])
-    require(needs <= context.studies.protocol, f"it needs protocol {needs}; see p2pfl-node member finalize --help")
+    required_protocol = max(
+        [
+            SIGNED_CHANGES_VERSION if isinstance(request.change, AddMember) else 1,
+            *required_features(request.change).values(),
+        ]
+    )
+    require(
+        required_protocol <= context.studies.protocol,
+        f"it needs protocol {required_protocol}; see p2pfl-node member finalize --help",
+    )
     require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
     is_learner = request.by in context.membership.learners
     require(is_learner or not isinstance(request.change, Promote), f"{request.by} is not a learner")
@@ -23,17 +38,20 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
 
 def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
     """Accept a later protocol if all members have signed it in this term, or a new cluster is configured with it."""
-    require(context.studies.protocol < upgrade.protocol <= PROTOCOL, "the protocol is not newer, or is unknown here")
-    if context.is_founding and not upgrade.signatures:
-        require(upgrade.protocol == context.local.founding_protocol, "the protocol differs from cluster.protocol")
+    require(
+        context.studies.protocol < upgrade.protocol <= PROTOCOL_VERSION, "the protocol is not newer, or is unknown here"
+    )
+    if context.awaits_protocol and not upgrade.signatures:
+        require(upgrade.protocol == context.local.bootstrap_protocol, "the protocol differs from cluster.protocol")
         return
     require(
         upgrade.signatures.keys() == context.membership.names,
         "not all members have signed the protocol; in a new cluster, give all nodes the same cluster.protocol",
     )
     for node, signed in upgrade.signatures.items():
+        require(signed.at == 0, f"the signature of {node} has a timestamp, which nobody has signed")
         require(context.local.is_signed(signed), f"the signature of {node} is not valid")
-        request = read_demand(signed)
+        request = decode_site_request(signed)
         expected = node, AcceptProtocol(upgrade.protocol, context.term)
         require((request.by, request.change) == expected, f"{node} has not signed this protocol in this term")
         wait_for(context.local.is_current(signed), f"the certificate of {node} is revoked or expired")

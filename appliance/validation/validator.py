@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
-from appliance.protocol.log_entries import read_entry
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import CommittedChange, ProtocolUpgrade, SignedRequest
-from appliance.raft.membership import encode_membership, membership_of
+from appliance.raft.membership import decode_membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Objection, Proposal
 from appliance.rounds.studies import Studies
@@ -21,30 +21,30 @@ from appliance.validation.rules import InvalidEntryError, UnverifiedEntryError, 
 def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> bool:
     """Return whether a data entry may enter the log at all. The check is stateless, so all nodes agree."""
     try:
-        found = read_entry(data)
+        decoded = decode_entry_payload(data)
     except RemoteError:
         return False
-    if isinstance(found, SignedRequest):
-        return is_signed(found)
-    return isinstance(found, GlobalModel | MaskedSum | ProtocolUpgrade)
+    if isinstance(decoded, SignedRequest):
+        return is_signed(decoded)
+    return isinstance(decoded, GlobalModel | MaskedSum | ProtocolUpgrade)
 
 
 def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objection | None:
     """Return why this node must not sign a proposal, or None if it may. ``studies`` is not modified."""
     context = Context(proposal.term, proposal.leader, proposal.membership, proposal.is_bootstrap, studies, local)
-    earlier = list(proposal.unapplied)
+    unapplied = list(proposal.unapplied)
     for entry in proposal.entries:
         try:
-            for each in earlier:
-                context = _advance(context, each)
+            for previous in unapplied:
+                context = _advance(context, previous)
             _validate_entry(entry, context)
         except (InvalidEntryError, RemoteError) as error:
             return Objection(entry.index, str(error), is_invalid=True)
         except UnverifiedEntryError as error:
             return Objection(entry.index, str(error), is_invalid=False)
         if entry.kind == "members":
-            context = replace(context, membership=membership_of(entry), is_bootstrap=False)
-        earlier = [entry]
+            context = replace(context, membership=decode_membership(entry), is_bootstrap=False)
+        unapplied = [entry]
     return None
 
 
@@ -54,21 +54,21 @@ def _validate_entry(entry: Entry, context: Context) -> None:
         require(entry.data == context.leader.encode(), "it names another leader")
         return
     if entry.kind == "members":
-        membership = membership_of(entry)
+        membership = decode_membership(entry)
         require(entry.data == encode_membership(membership), "its encoding is not canonical")
         validate_membership(membership, context)
         return
-    found = read_entry(entry.data) if entry.kind == "data" else None
-    require(isinstance(found, ProtocolUpgrade) or not context.is_founding, "the protocol must be committed first")
-    match found:
+    decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
+    require(isinstance(decoded, ProtocolUpgrade) or not context.awaits_protocol, "the protocol must be committed first")
+    match decoded:
         case ProtocolUpgrade():
-            validate_upgrade(found, context)
+            validate_upgrade(decoded, context)
         case SignedRequest():
-            validate_request(found, context)
+            validate_request(decoded, context)
         case MaskedSum():
-            validate_masked_sum(found, context)
+            validate_masked_sum(decoded, context)
         case GlobalModel():
-            validate_model(found, context)
+            validate_model(decoded, context)
         case _:
             raise InvalidEntryError("only version 0.1 wrote this kind of entry")
 
@@ -79,19 +79,19 @@ def _advance(context: Context, entry: Entry) -> Context:
         return context
     studies, local = context.studies.copy(), context.local
     if entry.kind == "members":
-        membership = membership_of(entry)
-        studies.members_changed(membership.names, membership.learners)
+        membership = decode_membership(entry)
+        studies.on_members_changed(membership.names, membership.learners)
         return replace(context, studies=studies)
-    match studies.read(entry.data):
+    match studies.decode_entry(entry.data):
         case CommittedChange() as request:
-            studies.apply(request)
+            studies.apply_change(request)
         case ProtocolUpgrade() as upgrade:
             studies.upgrade(upgrade)
-        case MaskedSum() as masked:
-            studies.lock(masked)
+        case MaskedSum() as masked_sum:
+            studies.apply_masked_sum(masked_sum)
             local = replace(local, waited_s=0.0)
         case GlobalModel() as model:
             studies.unshare(model.study)
-            studies.add(model)
+            studies.apply_model(model)
             local = replace(local, waited_s=0.0)
     return replace(context, studies=studies, local=local)

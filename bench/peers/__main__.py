@@ -14,58 +14,58 @@ import numpy as np
 import bench.peers
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Privacy
-from appliance.config.cluster_init import privacy_for
+from appliance.config.cluster_init import default_privacy
 from appliance.trainer import datasets
 from appliance.trainer.shards import Examples
 from bench import isolation
-from bench.peers.baseline import Floor
-from bench.peers.contender import PARTICIPANTS, Contender, Job
+from bench.peers.baseline import Baseline
+from bench.peers.contender import PARTICIPANTS, Framework, RunConfig
 from bench.peers.flower import Flower
 from bench.peers.flower_legacy import FlowerLegacy
 from bench.peers.gossip import Gossip
-from bench.peers.measure import kill, measure
-from bench.peers.ours import Ours
-from bench.peers.table import Entry, as_json, table
+from bench.peers.measure import measure, measure_recovery
+from bench.peers.ours import P2pflNode
+from bench.peers.table import FrameworkResults, as_json, format_table
 
 T = TypeVar("T")
 
-CONTENDERS: tuple[Contender, ...] = (
-    Floor(),
-    Ours(privacy_for(PARTICIPANTS)),
-    Ours(Privacy("sealed")),
+FRAMEWORKS: tuple[Framework, ...] = (
+    Baseline(),
+    P2pflNode(default_privacy(PARTICIPANTS)),
+    P2pflNode(Privacy("sealed")),
     FlowerLegacy(),
     Gossip(),
     Flower(),
 )
-MORE_ROUNDS = 200
+RECOVERY_RUN_ROUNDS = 200
 """Enough rounds for a run to outlast the kill of its aggregator and the recovery."""
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    arguments = _parse()
-    isolation.exit_when_terminated()
-    chosen = [contender for contender in CONTENDERS if not arguments.only or contender.key in arguments.only]
+    arguments = _parse_arguments()
+    isolation.exit_on_sigterm()
+    selected = [framework for framework in FRAMEWORKS if not arguments.only or framework.key in arguments.only]
     try:
-        if not isolation.is_inside():
-            for contender in chosen:
-                contender.prepare()
-            sys.exit(isolation.run_again("bench.peers"))
-        isolation.end_with_the_outside()
-        failed = _run(arguments, chosen)
+        if not isolation.is_isolated():
+            for framework in selected:
+                framework.prepare()
+            sys.exit(isolation.run_isolated("bench.peers"))
+        isolation.exit_with_parent()
+        failed = _run(arguments, selected)
     except OperatorError as error:
         sys.exit(str(error))
     sys.exit(1 if failed else 0)
 
 
-def _parse() -> argparse.Namespace:
+def _parse_arguments() -> argparse.Namespace:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser("python -m bench.peers", description=bench.peers.__doc__, formatter_class=raw)
     parser.add_argument("data", type=Path)
     parser.add_argument("--rounds", type=int, default=10, help="rounds per run, at least 2")
     parser.add_argument("--repeats", type=int, default=2, help="runs per framework")
     parser.add_argument("--kills", type=int, default=1, help="aggregator kills per framework")
-    parser.add_argument("--only", nargs="+", choices=[contender.key for contender in CONTENDERS], metavar="KEY")
+    parser.add_argument("--only", nargs="+", choices=[framework.key for framework in FRAMEWORKS], metavar="KEY")
     parser.add_argument("--out", type=Path, help="JSON output file")
     arguments = parser.parse_args()
     if arguments.rounds < 2:
@@ -73,55 +73,57 @@ def _parse() -> argparse.Namespace:
     return arguments
 
 
-def _run(arguments: argparse.Namespace, chosen: Sequence[Contender]) -> bool:
+def _run(arguments: argparse.Namespace, selected: Sequence[Framework]) -> bool:
     """Run the selected frameworks; return whether any run failed."""
-    entries = {contender.key: Entry(contender.title) for contender in chosen}
+    entries = {framework.key: FrameworkResults(framework.title) for framework in selected}
     data = arguments.data.absolute()
-    with tempfile.TemporaryDirectory() as folder:
-        shards = Path(folder) / "shards"
-        _write_shards(data, shards, Path(folder) / "cache")
+    with tempfile.TemporaryDirectory() as directory:
+        shards = Path(directory) / "shards"
+        _write_shards(data, shards, Path(directory) / "cache")
 
-        def attempt(take: Callable[[Contender, Job], T], contender: Contender, what: str, rounds: int) -> list[T]:
+        def attempt(
+            measurement: Callable[[Framework, RunConfig], T], framework: Framework, label: str, rounds: int
+        ) -> list[T]:
             """Run one measurement in a fresh directory. A failure is recorded and doesn't stop the benchmark."""
-            print(f"{contender.key}: {what} (load {isolation.load():.1f})", file=sys.stderr, flush=True)
+            print(f"{framework.key}: {label} (load {isolation.load_average():.1f})", file=sys.stderr, flush=True)
             try:
-                with tempfile.TemporaryDirectory(prefix="run-", ignore_cleanup_errors=True) as place:
-                    return [take(contender, Job(data, shards, Path(place), rounds))]
+                with tempfile.TemporaryDirectory(prefix="run-", ignore_cleanup_errors=True) as run_dir:
+                    return [measurement(framework, RunConfig(data, shards, Path(run_dir), rounds))]
             except (OperatorError, RuntimeError) as error:
-                print(f"{contender.key}: {what} failed: {error}", file=sys.stderr, flush=True)
-                entries[contender.key].failures.append(f"{what}: {error}")
+                print(f"{framework.key}: {label} failed: {error}", file=sys.stderr, flush=True)
+                entries[framework.key].failures.append(f"{label}: {error}")
                 return []
 
         for number in range(1, arguments.repeats + 1):
-            for contender in chosen:
-                what = f"run {number} of {arguments.repeats}"
-                entries[contender.key].runs += attempt(measure, contender, what, arguments.rounds)
+            for framework in selected:
+                label = f"run {number} of {arguments.repeats}"
+                entries[framework.key].runs += attempt(measure, framework, label, arguments.rounds)
         for number in range(1, arguments.kills + 1):
-            for contender in (contender for contender in chosen if contender.can_be_killed):
-                what = f"kill {number} of {arguments.kills}"
-                entries[contender.key].recoveries += attempt(kill, contender, what, MORE_ROUNDS)
-    _print(entries, arguments.out)
+            for framework in (framework for framework in selected if framework.has_aggregator):
+                label = f"kill {number} of {arguments.kills}"
+                entries[framework.key].recoveries += attempt(measure_recovery, framework, label, RECOVERY_RUN_ROUNDS)
+    _report(entries, arguments.out)
     return any(entry.failures for entry in entries.values())
 
 
-def _write_shards(data: Path, folder: Path, cache: Path) -> None:
+def _write_shards(data: Path, directory: Path, cache: Path) -> None:
     """Export p2pfl-node's shards as .npz files for the other frameworks."""
-    folder.mkdir()
+    directory.mkdir()
     for number in range(PARTICIPANTS):
         source = Data(source="mnist", path=data, shard=number, shards=PARTICIPANTS)
-        _write(folder / f"{number}.npz", datasets.load(source, cache / str(number)).training)
-    _write(folder / "held-out.npz", datasets.load(Data(source="mnist", path=data), cache / "all").held_out)
+        _write_npz(directory / f"{number}.npz", datasets.load(source, cache / str(number)).training)
+    _write_npz(directory / "held-out.npz", datasets.load(Data(source="mnist", path=data), cache / "all").held_out)
 
 
-def _write(path: Path, examples: Examples) -> None:
+def _write_npz(path: Path, examples: Examples) -> None:
     np.savez(path, images=examples.images, labels=examples.labels)
 
 
-def _print(entries: dict[str, Entry], out: Path | None) -> None:
+def _report(entries: dict[str, FrameworkResults], out: Path | None) -> None:
     loads = [load for entry in entries.values() for run in entry.runs for load in run.load]
     if loads:
         print(f"Python {platform.python_version()}, load average {min(loads):.1f} to {max(loads):.1f}\n")
-    print(table(entries, Floor.key))
+    print(format_table(entries, Baseline.key))
     if out is not None:
         out.write_text(json.dumps(as_json(entries), indent=2) + "\n")
 

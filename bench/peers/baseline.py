@@ -12,54 +12,54 @@ from contextlib import contextmanager
 from typing import Any
 
 from bench import isolation
-from bench.peers.contender import PARTICIPANTS, Job, Model
+from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
 from bench.peers.environments import REPOSITORY
-from bench.peers.foreign.bare_worker import read, save
+from bench.peers.foreign.bare_worker import load_weights, save_weights
 from bench.peers.foreign.task import mean
 
 WORKERS = 2
 
 
-class Floor:
+class Baseline:
     """Plain PyTorch, without a federated learning framework."""
 
     key = "floor"
     title = f"plain PyTorch, {WORKERS} processes"
-    can_be_killed = False
-    patience_s = 0.0
+    has_aggregator = False
+    recovery_timeout_s = 0.0
 
     def prepare(self) -> None:
         """Do nothing: PyTorch is already installed as a dependency of p2pfl-node."""
 
     @contextmanager
-    def running(self, job: Job) -> Iterator["FloorTeam"]:
+    def running(self, job: RunConfig) -> Iterator["BaselineRun"]:
         """Start the workers and train."""
-        with isolation.nothing_left():
+        with isolation.kill_processes_on_exit():
             workers = [Worker(job) for _ in range(WORKERS)]
-            team = FloorTeam(job, workers)
-            team.start()
-            yield team
+            run = BaselineRun(job, workers)
+            run.start()
+            yield run
 
 
 class Worker:
     """A process that trains shards on request."""
 
-    def __init__(self, job: Job) -> None:
-        command = [sys.executable, "-m", "bench.peers.foreign.bare_worker", str(job.folder)]
+    def __init__(self, job: RunConfig) -> None:
+        command = [sys.executable, "-m", "bench.peers.foreign.bare_worker", str(job.directory)]
         environment = {"PYTHONPATH": str(REPOSITORY), "P2PFL_BENCH_SHARDS": str(job.shards), "OMP_NUM_THREADS": "1"}
         self._process = subprocess.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
-        self.read()
+        self.read_response()
 
-    def ask(self, order: dict[str, object]) -> Any:
+    def request(self, message: dict[str, object]) -> Any:
         """Send a request and return the response."""
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(order) + "\n")
+        self._process.stdin.write(json.dumps(message) + "\n")
         self._process.stdin.flush()
-        return self.read()
+        return self.read_response()
 
-    def read(self) -> Any:
+    def read_response(self) -> Any:
         """Read the next response."""
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
@@ -68,47 +68,50 @@ class Worker:
         return json.loads(line)
 
 
-class FloorTeam:
+class BaselineRun:
     """Runs the rounds. Only training is timed: the clock stops during averaging and evaluation."""
 
-    def __init__(self, job: Job, workers: Sequence[Worker]) -> None:
+    def __init__(self, job: RunConfig, workers: Sequence[Worker]) -> None:
         self._job = job
         self._workers = workers
-        self._models: list[Model] = []
-        self._trouble = ""
+        self._models: list[ModelRecord] = []
+        self._error = ""
 
     def start(self) -> None:
         """Train in the background."""
         threading.Thread(target=self._train, name="floor", daemon=True).start()
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the global models so far."""
         return list(self._models)
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the error that stopped training; empty if there was none."""
-        return self._trouble
+        return self._error
 
     def kill_aggregator(self) -> str:
         """Raise NotImplementedError: the baseline has no aggregator."""
         raise NotImplementedError
 
-    left = revive = kill_aggregator
+    describe_survivors = restart_aggregator = kill_aggregator
 
     def _train(self) -> None:
         try:
-            folder = self._job.folder
-            (folder / "fresh.npz").rename(folder / "base.npz")
+            directory = self._job.directory
+            (directory / "fresh.npz").rename(directory / "base.npz")
             clock = 0.0
-            self._models.append(Model(0, clock, self._judge()))
-            for number in range(1, self._job.rounds + 1):
-                clock += self._round(number)
-                save(folder / "base.npz", mean([read(folder / f"{shard}.npz") for shard in range(PARTICIPANTS)]))
-                self._models.append(Model(number, clock, self._judge()))
+            self._models.append(ModelRecord(0, clock, self._evaluate()))
+            for round_number in range(1, self._job.rounds + 1):
+                clock += self._train_round(round_number)
+                save_weights(
+                    directory / "base.npz",
+                    mean([load_weights(directory / f"{shard}.npz") for shard in range(PARTICIPANTS)]),
+                )
+                self._models.append(ModelRecord(round_number, clock, self._evaluate()))
         except Exception as error:
-            self._trouble = str(error)
+            self._error = str(error)
 
-    def _round(self, number: int) -> float:
+    def _train_round(self, round_number: int) -> float:
         """Train each shard once; return the elapsed seconds."""
         shards: queue.SimpleQueue[int] = queue.SimpleQueue()
         for shard in range(PARTICIPANTS):
@@ -120,12 +123,12 @@ class FloorTeam:
                     shard = shards.get_nowait()
                 except queue.Empty:
                     return
-                worker.ask({"shard": shard, "round": number})
+                worker.request({"shard": shard, "round": round_number})
 
-        began = time.perf_counter()
+        start = time.perf_counter()
         with ThreadPoolExecutor(WORKERS) as pool:
             list(pool.map(work, self._workers))
-        return time.perf_counter() - began
+        return time.perf_counter() - start
 
-    def _judge(self) -> float:
-        return float(self._workers[0].ask({"judge": True})["accuracy"])
+    def _evaluate(self) -> float:
+        return float(self._workers[0].request({"judge": True})["accuracy"])

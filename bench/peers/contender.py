@@ -12,7 +12,7 @@ LEARNING_RATE = 1e-3
 
 
 @dataclass(frozen=True, slots=True)
-class Model:
+class ModelRecord:
     """A global model of a run.
 
     Attributes:
@@ -27,7 +27,7 @@ class Model:
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class RunConfig:
     """The parameters of one run.
 
     Attributes:
@@ -39,30 +39,30 @@ class Job:
 
     data: Path
     shards: Path
-    folder: Path
+    directory: Path
     rounds: int
 
 
-class Team(Protocol):
+class Run(Protocol):
     """The processes of one run."""
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the global models so far, oldest first."""
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the error that stopped the run, with the tail of a log; empty if there was none."""
 
     def kill_aggregator(self) -> str:
         """Kill the aggregating process with SIGKILL; return a short description of it."""
 
-    def left(self) -> str:
+    def describe_survivors(self) -> str:
         """Describe briefly which processes survived the kill."""
 
-    def revive(self) -> str:
+    def restart_aggregator(self) -> str:
         """Restart the killed process, as an operator would. Return a description; empty if nothing was restarted."""
 
 
-class Contender(Protocol):
+class Framework(Protocol):
     """One of the compared frameworks.
 
     Attributes:
@@ -74,11 +74,11 @@ class Contender(Protocol):
 
     key: str
     title: str
-    can_be_killed: bool
-    patience_s: float
+    has_aggregator: bool
+    recovery_timeout_s: float
 
     def prepare(self) -> None:
         """Install dependencies before entering the namespaces, which have no network. Raises OperatorError."""
 
-    def running(self, job: Job) -> AbstractContextManager[Team]:
+    def running(self, job: RunConfig) -> AbstractContextManager[Run]:
         """Start a run. Its processes are killed when the context exits."""

@@ -11,8 +11,8 @@ REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / ".bench"
 TORCH = "torch==2.13.0"
 """The version that p2pfl-node uses, pinned for all frameworks. Installed first, so that none pulls in another build."""
-_WITHIN_S = 1800.0
-_LAST_LINES = 5
+_COMMAND_TIMEOUT_S = 1800.0
+_TAIL_LINES = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,42 +30,42 @@ class Environment:
     check: str
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The path of the environment."""
         return CACHE / self.name
 
     def program(self, name: str) -> str:
         """Return the path of a program in the environment."""
-        return str(self.folder / "bin" / name)
+        return str(self.directory / "bin" / name)
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Create the environment unless it is up to date. Raises OperatorError with the tail of pip's output."""
-        asked = "\n".join((TORCH, *self.requirements, sys.version))
-        mark = self.folder / ".made-for"
-        if mark.is_file() and mark.read_text() == asked:
+        spec = "\n".join((TORCH, *self.requirements, sys.version))
+        marker = self.directory / ".made-for"
+        if marker.is_file() and marker.read_text() == spec:
             return
         CACHE.mkdir(exist_ok=True)
-        print(f"{self.name}: creating {self.folder}; this takes a few minutes", file=sys.stderr, flush=True)
-        self._run(sys.executable, "-m", "venv", "--clear", str(self.folder))
+        print(f"{self.name}: creating {self.directory}; this takes a few minutes", file=sys.stderr, flush=True)
+        self._run(sys.executable, "-m", "venv", "--clear", str(self.directory))
         install = (self.program("python"), "-m", "pip", "install", "--quiet")
         self._run(*install, TORCH)
         self._run(*install, TORCH, *self.requirements)
         self._run(self.program("python"), "-c", self.check)
-        mark.write_text(asked)
+        marker.write_text(spec)
 
     def _run(self, *command: str) -> None:
         try:
-            ended = subprocess.run(
+            result = subprocess.run(
                 command,
                 check=False,
                 cwd=CACHE,  # p2pfl creates a log directory in the working directory
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
-                timeout=_WITHIN_S,
+                timeout=_COMMAND_TIMEOUT_S,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise OperatorError(f"can't create the environment {self.folder}: {error}") from None
-        if ended.returncode != 0:
-            end = "\n".join((ended.stdout + ended.stderr).strip().splitlines()[-_LAST_LINES:])
-            raise OperatorError(f"can't create the environment {self.folder}: {' '.join(command)} failed:\n{end}")
+            raise OperatorError(f"can't create the environment {self.directory}: {error}") from None
+        if result.returncode != 0:
+            tail = "\n".join((result.stdout + result.stderr).strip().splitlines()[-_TAIL_LINES:])
+            raise OperatorError(f"can't create the environment {self.directory}: {' '.join(command)} failed:\n{tail}")

@@ -5,16 +5,16 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from bench.peers.contender import Model
-from bench.peers.measure import Samples
+from bench.peers.contender import ModelRecord
+from bench.peers.measure import RunResult
 
 WARM_UP_ROUNDS = 1
-GOALS = (0.9604, 0.97)
+TARGET_ACCURACIES = (0.9604, 0.97)
 """Target accuracies: that of the paper's aggregated model (Table I), and one that takes a few more rounds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
+class Summary:
     """Summary statistics over all runs of one framework.
 
     Attributes:
@@ -37,14 +37,16 @@ class Figures:
     mb_a_round: float
 
 
-def figures(runs: Sequence[Samples]) -> Figures:
+def summarize(runs: Sequence[RunResult]) -> Summary:
     """Summarize one or more runs of at least two rounds each."""
-    rounds = [seconds for run in runs for seconds in seconds_of_rounds(run.models)[WARM_UP_ROUNDS:]]
-    return Figures(
+    rounds = [seconds for run in runs for seconds in round_durations(run.models)[WARM_UP_ROUNDS:]]
+    return Summary(
         round_s=statistics.median(rounds),
         fastest_s=min(rounds),
         rounds=len(rounds),
-        goals_s=tuple(_median_if_all(seconds_to(run.models, goal) for run in runs) for goal in GOALS),
+        goals_s=tuple(
+            _median_if_complete(time_to_accuracy(run.models, target) for run in runs) for target in TARGET_ACCURACIES
+        ),
         accuracy=statistics.median(run.models[-1].accuracy or 0.0 for run in runs),
         started_s=statistics.median(run.started_s for run in runs),
         pss_mb=statistics.median(run.memory.pss for run in runs),
@@ -53,19 +55,19 @@ def figures(runs: Sequence[Samples]) -> Figures:
     )
 
 
-def seconds_of_rounds(models: Sequence[Model]) -> list[float]:
+def round_durations(models: Sequence[ModelRecord]) -> list[float]:
     """Return the seconds from each model to the next."""
     return [later.at - earlier.at for earlier, later in itertools.pairwise(models)]
 
 
-def seconds_to(models: Sequence[Model], accuracy: float) -> float | None:
+def time_to_accuracy(models: Sequence[ModelRecord], accuracy: float) -> float | None:
     """Return the seconds from the initial model to the first that reaches ``accuracy``; None if none does."""
-    good = (model.at for model in models if model.accuracy is not None and model.accuracy >= accuracy)
-    first = next(good, None)
+    reached_at = (model.at for model in models if model.accuracy is not None and model.accuracy >= accuracy)
+    first = next(reached_at, None)
     return None if first is None else first - models[0].at
 
 
-def _median_if_all(values: Iterable[float | None]) -> float | None:
-    known = list(values)
-    numbers = [value for value in known if value is not None]
-    return statistics.median(numbers) if len(numbers) == len(known) else None
+def _median_if_complete(values: Iterable[float | None]) -> float | None:
+    all_values = list(values)
+    present = [value for value in all_values if value is not None]
+    return statistics.median(present) if len(present) == len(all_values) else None

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from bench.peers import foreign
-from bench.peers.contender import PARTICIPANTS, Job, Model
+from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
 from bench.peers.environments import Environment
 from bench.peers.programs import Programs
 
@@ -17,7 +17,7 @@ ENVIRONMENT = Environment("flower", (f"flwr=={VERSION}", "numpy"), "import flwr.
 SUPERLINK = "superlink"
 SUPERNODES_READY_S = 12.0
 """Flower doesn't report when all SuperNodes are connected. A run waits for them anyway."""
-SUPERLINK_WITHIN_S = 60.0
+SUPERLINK_TIMEOUT_S = 60.0
 
 PYPROJECT = """
 [project]
@@ -51,70 +51,70 @@ class Flower:
 
     key = "flower"
     title = f"Flower {VERSION}, SuperLink and SuperNodes"
-    can_be_killed = True
-    patience_s = 60.0
+    has_aggregator = True
+    recovery_timeout_s = 60.0
 
     def prepare(self) -> None:
         """Install Flower."""
-        ENVIRONMENT.make()
+        ENVIRONMENT.create()
 
     @contextmanager
-    def running(self, job: Job) -> Iterator["FlowerTeam"]:
+    def running(self, job: RunConfig) -> Iterator["FlowerRun"]:
         """Start all processes, and submit the run."""
         programs = Programs(job)
         try:
-            team = FlowerTeam(programs, job)
-            team.start()
-            yield team
+            run = FlowerRun(programs, job)
+            run.start()
+            yield run
         finally:
-            programs.end()
+            programs.kill_all()
 
 
-class FlowerTeam:
+class FlowerRun:
     """A SuperLink, five SuperNodes and their children."""
 
-    def __init__(self, programs: Programs, job: Job) -> None:
+    def __init__(self, programs: Programs, job: RunConfig) -> None:
         self._programs = programs
         self._job = job
-        self._home = {"FLWR_HOME": str(job.folder / "home")}
+        self._home = {"FLWR_HOME": str(job.directory / "home")}
 
     def start(self) -> None:
         """Start the SuperLink and the SuperNodes, and submit the app."""
-        home, app = self._job.folder / "home", self._job.folder / "app"
+        home, app = self._job.directory / "home", self._job.directory / "app"
         home.mkdir()
         (home / "config.toml").write_text(CONNECTION)
         shutil.copytree(Path(foreign.__file__).parent / "flower_app", app / "flower_app")
         (app / "pyproject.toml").write_text(PYPROJECT.format(rounds=self._job.rounds))
         self._start_superlink()
-        for number in range(PARTICIPANTS):
+        for index in range(PARTICIPANTS):
             self._programs.start(
-                f"supernode{number}",
+                f"supernode{index}",
                 ENVIRONMENT.program("flower-supernode"),
-                *("--insecure", "--superlink", "127.0.0.1:8000", "--port", str(9100 + number)),
-                *("--node-config", f"partition-id={number}"),
+                *("--insecure", "--superlink", "127.0.0.1:8000", "--port", str(9100 + index)),
+                *("--node-config", f"partition-id={index}"),
                 **self._environment(),
             )
         self._submit(app)
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the models that the ServerApp has reported."""
         return self._programs.models()
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the error of a process that has failed; empty if none has."""
-        return self._programs.trouble()
+        return self._programs.failure()
 
     def kill_aggregator(self) -> str:
         """Kill the SuperLink."""
         self._programs.kill(SUPERLINK)
         return "the SuperLink"
 
-    def left(self) -> str:
+    def describe_survivors(self) -> str:
         """Describe how many SuperNodes are still running."""
         nodes = [name for name in self._programs.alive() if name.startswith("supernode")]
         return f"{len(nodes)} of {PARTICIPANTS} SuperNodes run"
 
-    def revive(self) -> str:
+    def restart_aggregator(self) -> str:
         """Restart the SuperLink."""
         self._start_superlink()
         return "the SuperLink restarted"
@@ -125,15 +125,15 @@ class FlowerTeam:
 
     def _submit(self, app: Path) -> None:
         """Submit the app, retrying until the SuperLink accepts it."""
-        end = time.monotonic() + SUPERLINK_WITHIN_S
+        deadline = time.monotonic() + SUPERLINK_TIMEOUT_S
         time.sleep(SUPERNODES_READY_S)
-        while time.monotonic() < end:
-            self._programs.finish("run", ENVIRONMENT.program("flwr"), "run", str(app), "bench", **self._environment())
-            if not self._programs.trouble():
+        while time.monotonic() < deadline:
+            self._programs.run("run", ENVIRONMENT.program("flwr"), "run", str(app), "bench", **self._environment())
+            if not self._programs.failure():
                 return
             time.sleep(1.0)
-        raise OperatorError(f"the SuperLink does not accept the run:\n{self._programs.trouble()}")
+        raise OperatorError(f"the SuperLink does not accept the run:\n{self._programs.failure()}")
 
     def _environment(self) -> dict[str, str]:
         # PATH: the SuperLink starts flower-superexec and other programs by name.
-        return {**self._home, "PATH": f"{ENVIRONMENT.folder}/bin:/usr/bin:/bin"}
+        return {**self._home, "PATH": f"{ENVIRONMENT.directory}/bin:/usr/bin:/bin"}

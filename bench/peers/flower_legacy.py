@@ -4,14 +4,14 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from bench.peers.contender import PARTICIPANTS, Job, Model
+from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
 from bench.peers.environments import Environment
 from bench.peers.programs import Programs
 
 VERSION = "1.8.0"
 ENVIRONMENT = Environment("flower-legacy", (f"flwr=={VERSION}",), "import flwr")
 SERVER = "server"
-LISTENS_AFTER_S = 4.0
+SERVER_STARTUP_S = 4.0
 """The delay before clients start. A client that connects too early loses seconds until its next retry."""
 
 
@@ -20,26 +20,26 @@ class FlowerLegacy:
 
     key = "flower-legacy"
     title = f"Flower {VERSION}, start_server"
-    can_be_killed = True
-    patience_s = 60.0
+    has_aggregator = True
+    recovery_timeout_s = 60.0
 
     def prepare(self) -> None:
         """Install Flower."""
-        ENVIRONMENT.make()
+        ENVIRONMENT.create()
 
     @contextmanager
-    def running(self, job: Job) -> Iterator["LegacyTeam"]:
+    def running(self, job: RunConfig) -> Iterator["FlowerLegacyRun"]:
         """Start the server and the clients."""
         programs = Programs(job)
         try:
-            team = LegacyTeam(programs, job.rounds)
-            team.start()
-            yield team
+            run = FlowerLegacyRun(programs, job.rounds)
+            run.start()
+            yield run
         finally:
-            programs.end()
+            programs.kill_all()
 
 
-class LegacyTeam:
+class FlowerLegacyRun:
     """A server and five clients."""
 
     def __init__(self, programs: Programs, rounds: int) -> None:
@@ -49,29 +49,29 @@ class LegacyTeam:
     def start(self) -> None:
         """Start all processes."""
         self._start_server()
-        time.sleep(LISTENS_AFTER_S)
-        for number in range(PARTICIPANTS):
-            self._start(f"client{number}", "legacy_client", str(number))
+        time.sleep(SERVER_STARTUP_S)
+        for index in range(PARTICIPANTS):
+            self._start(f"client{index}", "legacy_client", str(index))
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the models that the server has reported."""
         return self._programs.models()
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the error of a process that has failed; empty if none has."""
-        return self._programs.trouble()
+        return self._programs.failure()
 
     def kill_aggregator(self) -> str:
         """Kill the server."""
         self._programs.kill(SERVER)
         return "the server"
 
-    def left(self) -> str:
+    def describe_survivors(self) -> str:
         """Describe how many clients are still running."""
         clients = [name for name in self._programs.alive() if name.startswith("client")]
         return f"{len(clients)} of {PARTICIPANTS} clients run"
 
-    def revive(self) -> str:
+    def restart_aggregator(self) -> str:
         """Restart the server."""
         self._start_server()
         return "the server restarted"

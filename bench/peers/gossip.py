@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from bench.peers.contender import PARTICIPANTS, Job, Model
+from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
 from bench.peers.environments import Environment
 from bench.peers.programs import Programs
 
@@ -24,51 +24,51 @@ class Gossip:
 
     key = "p2pfl"
     title = f"p2pfl {VERSION}"
-    can_be_killed = True
-    patience_s = 330.0
+    has_aggregator = True
+    recovery_timeout_s = 330.0
     """p2pfl waits up to 300 s for the model of a dead node."""
 
     def prepare(self) -> None:
         """Install p2pfl."""
-        ENVIRONMENT.make()
+        ENVIRONMENT.create()
 
     @contextmanager
-    def running(self, job: Job) -> Iterator["GossipTeam"]:
+    def running(self, job: RunConfig) -> Iterator["GossipRun"]:
         """Start five nodes. The first one waits until all are connected and starts training."""
         programs = Programs(job)
         try:
-            for number in range(PARTICIPANTS):
+            for index in range(PARTICIPANTS):
                 module = ("-m", "bench.peers.foreign.p2pfl_without_ray")
-                arguments = (str(number), str(FIRST_PORT), str(job.rounds))
-                programs.start(f"node{number}", ENVIRONMENT.program("python"), *module, *arguments)
-            yield GossipTeam(programs)
+                arguments = (str(index), str(FIRST_PORT), str(job.rounds))
+                programs.start(f"node{index}", ENVIRONMENT.program("python"), *module, *arguments)
+            yield GossipRun(programs)
         finally:
-            programs.end()
+            programs.kill_all()
 
 
-class GossipTeam:
+class GossipRun:
     """Five nodes. The first one reports its models."""
 
     def __init__(self, programs: Programs) -> None:
         self._programs = programs
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the models that the first node has reported."""
         return self._programs.models()
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the error of a process that has failed; empty if none has."""
-        return self._programs.trouble()
+        return self._programs.failure()
 
     def kill_aggregator(self) -> str:
         """Kill a node: each is an aggregator."""
         self._programs.kill(f"node{VICTIM}")
         return "one of the five nodes (each aggregates)"
 
-    def left(self) -> str:
+    def describe_survivors(self) -> str:
         """Describe how many nodes are still running."""
         return f"{len(self._programs.alive())} of {PARTICIPANTS} nodes run"
 
-    def revive(self) -> str:
+    def restart_aggregator(self) -> str:
         """Do nothing: nodes can't join while training is in progress."""
         return ""

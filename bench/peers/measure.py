@@ -7,16 +7,16 @@ from dataclasses import dataclass, field
 
 from appliance.common.errors import OperatorError
 from bench import isolation
-from bench.peers.contender import Contender, Job, Model, Team
+from bench.peers.contender import Framework, ModelRecord, Run, RunConfig
 
-POLL_S = 0.2
-BEGINS_WITHIN_S = 600.0
-ROUND_WITHIN_S = 300.0
+POLL_INTERVAL_S = 0.2
+STARTUP_TIMEOUT_S = 600.0
+ROUND_TIMEOUT_S = 300.0
 KILLED_IN_ROUND = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Samples:
+class RunResult:
     """The measurements of one run.
 
     Attributes:
@@ -27,9 +27,9 @@ class Samples:
         load: the load average before and after the run.
     """
 
-    models: tuple[Model, ...]
+    models: tuple[ModelRecord, ...]
     started_s: float
-    memory: isolation.Usage
+    memory: isolation.MemoryUsage
     bytes_a_round: float
     load: tuple[float, float]
 
@@ -56,89 +56,95 @@ class Recovery:
 
 
 @dataclass
-class _Counted:
+class _TrafficCounter:
     """The loopback byte counter at the time when each model was first observed."""
 
     bytes_at: list[int] = field(default_factory=list)
 
-    def see(self, models: Sequence[Model]) -> None:
+    def observe(self, models: Sequence[ModelRecord]) -> None:
         self.bytes_at += [isolation.loopback_bytes()] * (len(models) - len(self.bytes_at))
 
-    def a_round(self) -> float:
+    def bytes_per_round(self) -> float:
         """Return the mean bytes per round, excluding the first round, which may include startup traffic."""
         return (self.bytes_at[-1] - self.bytes_at[1]) / (len(self.bytes_at) - 2)
 
 
-def measure(contender: Contender, job: Job) -> Samples:
+def measure(framework: Framework, job: RunConfig) -> RunResult:
     """Run the job's rounds and measure them. Raises OperatorError on failure or timeout."""
-    before, began, counted = isolation.load(), time.monotonic(), _Counted()
-    with contender.running(job) as team:
-        _wait_for(team, 1, BEGINS_WITHIN_S, counted.see)
-        started = time.monotonic() - began
-        with isolation.MemoryWatch() as memory:
-            for number in range(1, job.rounds + 1):
-                models = _wait_for(team, number + 1, ROUND_WITHIN_S, counted.see)
-                _say(f"{contender.key}: round {number} of {job.rounds}")
-        models = wait_until_judged(team, job.rounds)
-        _say(f"{contender.key}: {models[job.rounds].accuracy or 0:.2%}")
-    return Samples(tuple(models[: job.rounds + 1]), started, memory.peak, counted.a_round(), (before, isolation.load()))
+    load_before, start, traffic = isolation.load_average(), time.monotonic(), _TrafficCounter()
+    with framework.running(job) as run:
+        _wait_for_models(run, 1, STARTUP_TIMEOUT_S, traffic.observe)
+        startup_s = time.monotonic() - start
+        with isolation.MemoryMonitor() as memory:
+            for round_number in range(1, job.rounds + 1):
+                models = _wait_for_models(run, round_number + 1, ROUND_TIMEOUT_S, traffic.observe)
+                _log(f"{framework.key}: round {round_number} of {job.rounds}")
+        models = wait_until_evaluated(run, job.rounds)
+        _log(f"{framework.key}: {models[job.rounds].accuracy or 0:.2%}")
+    return RunResult(
+        tuple(models[: job.rounds + 1]),
+        startup_s,
+        memory.peak,
+        traffic.bytes_per_round(),
+        (load_before, isolation.load_average()),
+    )
 
 
-def kill(contender: Contender, job: Job) -> Recovery:
+def measure_recovery(framework: Framework, job: RunConfig) -> Recovery:
     """Kill the aggregator in mid-round and measure the recovery. The job needs enough rounds to outlast it."""
-    with contender.running(job) as team:
-        _wait_for(team, 1, BEGINS_WITHIN_S)
-        models = _wait_for(team, KILLED_IN_ROUND, ROUND_WITHIN_S * KILLED_IN_ROUND)
+    with framework.running(job) as run:
+        _wait_for_models(run, 1, STARTUP_TIMEOUT_S)
+        models = _wait_for_models(run, KILLED_IN_ROUND, ROUND_TIMEOUT_S * KILLED_IN_ROUND)
         time.sleep((models[-1].at - models[-2].at) / 2)
-        known, killed_at = len(team.models()), time.monotonic()
-        killed = team.kill_aggregator()
-        _say(f"{contender.key}: killed {killed} in round {known}")
-        model = _next_model(team, known, contender.patience_s)
-        waited, left = time.monotonic() - killed_at, team.left()
+        model_count, killed_at = len(run.models()), time.monotonic()
+        killed = run.kill_aggregator()
+        _log(f"{framework.key}: killed {killed} in round {model_count}")
+        model = _next_model(run, model_count, framework.recovery_timeout_s)
+        waited, survivors = time.monotonic() - killed_at, run.describe_survivors()
         if model is not None:
-            return Recovery(killed, model.at - killed_at, waited, left)
-        revived = team.revive()
-        then = _next_model(team, known, contender.patience_s) if revived else None
-        return Recovery(killed, None, waited, left, revived, then.round if then else None)
+            return Recovery(killed, model.at - killed_at, waited, survivors)
+        restarted = run.restart_aggregator()
+        after_restart = _next_model(run, model_count, framework.recovery_timeout_s) if restarted else None
+        return Recovery(killed, None, waited, survivors, restarted, after_restart.round if after_restart else None)
 
 
-def _wait_for(
-    team: Team, count: int, within_s: float, see: Callable[[Sequence[Model]], None] = lambda _: None
-) -> Sequence[Model]:
+def _wait_for_models(
+    run: Run, count: int, timeout_s: float, on_poll: Callable[[Sequence[ModelRecord]], None] = lambda _: None
+) -> Sequence[ModelRecord]:
     """Wait until there are ``count`` models. Raises OperatorError on failure or timeout."""
-    end = time.monotonic() + within_s
-    while time.monotonic() < end:
-        models = team.models()
-        see(models)
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        models = run.models()
+        on_poll(models)
         if len(models) >= count:
             return models
-        if trouble := team.trouble():
-            raise OperatorError(trouble)
-        time.sleep(POLL_S)
-    raise OperatorError(f"model {count - 1} was not produced within {within_s:.0f} s")
+        if failure := run.failure():
+            raise OperatorError(failure)
+        time.sleep(POLL_INTERVAL_S)
+    raise OperatorError(f"model {count - 1} was not produced within {timeout_s:.0f} s")
 
 
-def wait_until_judged(team: Team, number: int, within_s: float = ROUND_WITHIN_S) -> Sequence[Model]:
+def wait_until_evaluated(run: Run, round_number: int, timeout_s: float = ROUND_TIMEOUT_S) -> Sequence[ModelRecord]:
     """Wait until a model has been evaluated, which may take another round; return all models."""
-    end = time.monotonic() + within_s
-    while time.monotonic() < end:
-        if (models := team.models())[number].accuracy is not None:
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        if (models := run.models())[round_number].accuracy is not None:
             return models
-        if trouble := team.trouble():
-            raise OperatorError(trouble)
-        time.sleep(POLL_S)
-    raise OperatorError(f"model {number} was not evaluated within {within_s:.0f} s")
+        if failure := run.failure():
+            raise OperatorError(failure)
+        time.sleep(POLL_INTERVAL_S)
+    raise OperatorError(f"model {round_number} was not evaluated within {timeout_s:.0f} s")
 
 
-def _next_model(team: Team, known: int, within_s: float) -> Model | None:
-    end = time.monotonic() + within_s
-    while time.monotonic() < end:
+def _next_model(run: Run, model_count: int, timeout_s: float) -> ModelRecord | None:
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
         # A restarted server begins with a new initial model, round 0, which is not progress.
-        if trained := [model for model in team.models()[known:] if model.round > 0]:
+        if trained := [model for model in run.models()[model_count:] if model.round > 0]:
             return trained[0]
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     return None
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench import isolation
-from bench.peers.contender import Job, Model
+from bench.peers.contender import ModelRecord, RunConfig
 from bench.peers.environments import REPOSITORY
 
-MODELS = "models.jsonl"
+MODELS_FILE = "models.jsonl"
 """The file to which ``foreign.task.report_model`` appends."""
-_LAST_LINES = 15
-_QUIET = {
+_TAIL_LINES = 15
+_COMMON_ENV = {
     # One thread for each participant, in all libraries that would otherwise use all cores.
     **dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1"),
     # No telemetry: the namespace has no network, and waiting for it would cost time.
@@ -28,7 +28,7 @@ _QUIET = {
 class Programs:
     """The processes of one run of a third-party framework."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: RunConfig) -> None:
         self._job = job
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._killed: set[str] = set()
@@ -37,20 +37,20 @@ class Programs:
         """Start a program in the job's directory, and write its log there."""
         variables = {
             **os.environ,
-            **_QUIET,
+            **_COMMON_ENV,
             "PYTHONPATH": str(REPOSITORY),
-            "HOME": str(self._job.folder),
+            "HOME": str(self._job.directory),
             "P2PFL_BENCH_SHARDS": str(self._job.shards),
-            "P2PFL_BENCH_MODELS": str(self._job.folder / MODELS),
+            "P2PFL_BENCH_MODELS": str(self._job.directory / MODELS_FILE),
             **environment,
         }
-        with self._log(name).open("ab") as log:
+        with self._log_path(name).open("ab") as log:
             self._running[name] = subprocess.Popen(
-                command, cwd=self._job.folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, cwd=self._job.directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         self._killed.discard(name)
 
-    def finish(self, name: str, *command: str, **environment: str) -> None:
+    def run(self, name: str, *command: str, **environment: str) -> None:
         """Run a program to completion."""
         self.start(name, *command, **environment)
         self._running[name].wait()
@@ -67,29 +67,31 @@ class Programs:
         """Return the names of the running programs."""
         return [name for name, program in self._running.items() if program.poll() is None]
 
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """Return the exit code and log tail of a program that failed without being killed; empty if none did."""
         for name, program in self._running.items():
             if name not in self._killed and program.poll() not in (None, 0):
-                return f"{name} exited with code {program.returncode}:\n{self.last_lines(name)}"
+                return f"{name} exited with code {program.returncode}:\n{self.log_tail(name)}"
         return ""
 
-    def models(self) -> Sequence[Model]:
+    def models(self) -> Sequence[ModelRecord]:
         """Return the global models that the programs have reported, in order."""
         with contextlib.suppress(FileNotFoundError):
-            told = (self._job.folder / MODELS).read_text()
-            return [Model(**json.loads(line)) for line in told.splitlines(keepends=True) if line.endswith("\n")]
+            content = (self._job.directory / MODELS_FILE).read_text()
+            return [
+                ModelRecord(**json.loads(line)) for line in content.splitlines(keepends=True) if line.endswith("\n")
+            ]
         return []
 
-    def last_lines(self, name: str) -> str:
+    def log_tail(self, name: str) -> str:
         """Return the tail of a program's log."""
-        return "\n".join(self._log(name).read_text(errors="replace").splitlines()[-_LAST_LINES:])
+        return "\n".join(self._log_path(name).read_text(errors="replace").splitlines()[-_TAIL_LINES:])
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         """Kill all programs and their child processes."""
-        isolation.kill_others()
+        isolation.kill_other_processes()
         for program in self._running.values():
             program.wait()
 
-    def _log(self, name: str) -> Path:
-        return self._job.folder / f"{name}.log"
+    def _log_path(self, name: str) -> Path:
+        return self._job.directory / f"{name}.log"

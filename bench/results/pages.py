@@ -8,40 +8,40 @@ from pathlib import Path
 from bench.results.blocks import BLOCKS
 from bench.results.store import ROOT, Store
 
-PLACE = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-WITHOUT_FIGURES = re.compile(r"^\|[^|]*(\| – )+\|\n", re.MULTILINE)
+PLACEHOLDER = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+EMPTY_ROW = re.compile(r"^\|[^|]*(\| – )+\|\n", re.MULTILINE)
 """Matches a table row in which all values are missing."""
 
 
-def pages() -> list[Path]:
+def find_pages() -> list[Path]:
     """Return the documents that contain result placeholders."""
     files = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    return [file for file in files if PLACE.search(file.read_text(encoding="utf-8"))]
+    return [file for file in files if PLACEHOLDER.search(file.read_text(encoding="utf-8"))]
 
 
 def write(store: Store) -> None:
     """Update the results in all documents."""
-    for page in pages():
-        page.write_text(filled(page.read_text(encoding="utf-8"), store), encoding="utf-8")
+    for page in find_pages():
+        page.write_text(render(page.read_text(encoding="utf-8"), store), encoding="utf-8")
 
 
-def filled(text: str, store: Store, blocks: Mapping[str, str] = BLOCKS) -> str:
+def render(text: str, store: Store, blocks: Mapping[str, str] = BLOCKS) -> str:
     """Return a document's text with all its placeholders rendered."""
-    usual = usual_machine(store)
+    default_machine = most_common_machine(store)
 
-    def block(place: re.Match[str]) -> str:
-        name = place[2]
+    def render_block(match: re.Match[str]) -> str:
+        name = match[2]
         if name == "machine":
-            return f"{place[1]}{usual}\n{place[3]}"
-        content = WITHOUT_FIGURES.sub("", blocks[name].strip().format_map(store) + "\n")
+            return f"{match[1]}{default_machine}\n{match[3]}"
+        content = EMPTY_ROW.sub("", blocks[name].strip().format_map(store) + "\n")
         if name in store:
-            elsewhere = "" if store[name].machine == usual else f", on {store[name].machine}"
-            content += f"\n`{store[name].command}`{elsewhere}\n"
-        return f"{place[1]}{content}{place[3]}"
+            machine_note = "" if store[name].machine == default_machine else f", on {store[name].machine}"
+            content += f"\n`{store[name].command}`{machine_note}\n"
+        return f"{match[1]}{content}{match[3]}"
 
-    return PLACE.sub(block, text)
+    return PLACEHOLDER.sub(render_block, text)
 
 
-def usual_machine(store: Store) -> str:
+def most_common_machine(store: Store) -> str:
     """Return the machine on which most benchmarks ran."""
-    return Counter(measured.machine for measured in store.values()).most_common(1)[0][0]
+    return Counter(measurement.machine for measurement in store.values()).most_common(1)[0][0]

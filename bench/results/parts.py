@@ -7,13 +7,13 @@ from typing import Any, get_args
 
 from appliance.common.model_metadata import Encoding
 
-Figures = dict[str, list[float]]
+Results = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
 """The rounds after which strategies are compared on non-IID data."""
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class Benchmark:
     """One benchmark.
 
     Attributes:
@@ -23,137 +23,141 @@ class Part:
     """
 
     command: str
-    read: Callable[[Any], Figures]
-    by_name_only: bool = False
+    extract: Callable[[Any], Results]
+    opt_in: bool = False
 
 
-def _table_one(answer: Any) -> Figures:
+def _table_one(output: Any) -> Results:
     """Extract the accuracies in percent for each seed, averaging over the participants."""
     accuracies: dict[int, dict[str, float]] = {}
-    for row in answer["measured"]:
+    for row in output["measured"]:
         accuracies.setdefault(row["seed"], {})[row["model"]] = 100 * row["accuracy"]
     starts, aggregated = ([seed.pop(model) for seed in accuracies.values()] for model in ("start", "aggregated"))
     participants = [statistics.fmean(seed.values()) for seed in accuracies.values()]
     return {"start": starts, "participants": participants, "aggregated": aggregated}
 
 
-def _failover(answer: Any) -> Figures:
+def _failover(output: Any) -> Results:
     """Extract the median and maximum time from a kill to the next leader and to the next model."""
-    found: Figures = {}
+    results: Results = {}
     for name in ("leader_s", "model_s"):
-        seconds = [kill[name] for kill in answer["measured"]]
-        found |= {name: [statistics.median(seconds)], f"worst {name}": [max(seconds)]}
-    return found
+        seconds = [kill[name] for kill in output["measured"]]
+        results |= {name: [statistics.median(seconds)], f"worst {name}": [max(seconds)]}
+    return results
 
 
-def _joining(answer: Any) -> Figures:
+def _personalization(output: Any) -> Results:
     """Extract each dataset's mean log loss, and the number of sites over one standard error worse than local-only."""
-    sites = [site for table in answer["loss"].values() for site in table.values()]
-    found: Figures = {"sites": [len(sites)]}
-    for way in ("alone", "together", "own"):
-        for table, each in answer["loss"].items():
-            found[f"{table} {way}"] = [statistics.fmean(statistics.fmean(site[way]) for site in each.values())]
-        more = [[loss - alone for loss, alone in zip(site[way], site["alone"], strict=True)] for site in sites]
-        worse = [statistics.fmean(each) > statistics.stdev(each) / len(each) ** 0.5 for each in more]
-        found[f"worse {way}"] = [sum(worse)]
-    return found
+    sites = [site for table in output["loss"].values() for site in table.values()]
+    results: Results = {"sites": [len(sites)]}
+    for method in ("alone", "together", "own"):
+        for table, values in output["loss"].items():
+            results[f"{table} {method}"] = [
+                statistics.fmean(statistics.fmean(site[method]) for site in values.values())
+            ]
+        differences = [
+            [loss - alone for loss, alone in zip(site[method], site["alone"], strict=True)] for site in sites
+        ]
+        worse = [statistics.fmean(values) > statistics.stdev(values) / len(values) ** 0.5 for values in differences]
+        results[f"worse {method}"] = [sum(worse)]
+    return results
 
 
-def _rounds(answer: Any) -> Figures:
+def _rounds(output: Any) -> Results:
     names = ("plain_s", "product_s", "round_s")
-    return {name: [answer[name]] for name in names} | {"to_plain": answer["to_plain_by_block"]}
+    return {name: [output[name]] for name in names} | {"to_plain": output["to_plain_by_block"]}
 
 
-def _exchanges(answer: Any) -> Figures:
-    return {name: [seconds] for name, seconds in answer["seconds"].items()}
+def _exchanges(output: Any) -> Results:
+    return {name: [seconds] for name, seconds in output["seconds"].items()}
 
 
-def _sums(answer: Any) -> Figures:
-    return {f"{run['parameters']} {run['sites']}": [run["all_but_adding_s"]] for run in answer}
+def _secagg(output: Any) -> Results:
+    return {f"{run['parameters']} {run['sites']}": [run["all_but_adding_s"]] for run in output}
 
 
-def _scaling(answer: Any) -> Figures:
-    return {f"{cost['nodes']} {name}": [cost[name]] for cost in answer for name in ("round_s", "cpu_s", "mb")}
+def _scaling(output: Any) -> Results:
+    return {f"{cost['nodes']} {name}": [cost[name]] for cost in output for name in ("round_s", "cpu_s", "mb")}
 
 
-def _large(answer: Any) -> Figures:
+def _large_cluster(output: Any) -> Results:
     """Extract the round time, and the peak memory in GB of the trainer and of a node over all phases."""
-    found: Figures = {}
-    for run in answer:
+    results: Results = {}
+    for run in output:
         node_mb = max(run["training_mb"], run["leader_mb"], run["others_mb"])
-        found[f"{run['millions']} round_s"] = [run["round_s"]]
-        found[f"{run['millions']} node_gb"] = [node_mb / 1000]
-        found[f"{run['millions']} trainer_gb"] = [run["trainer_mb"] / 1000]
-    return found
+        results[f"{run['millions']} round_s"] = [run["round_s"]]
+        results[f"{run['millions']} node_gb"] = [node_mb / 1000]
+        results[f"{run['millions']} trainer_gb"] = [run["trainer_mb"] / 1000]
+    return results
 
 
-def _attacks(answer: Any) -> Figures:
+def _attacks(output: Any) -> Results:
     """Extract the final accuracies in percent."""
     return {
         f"{attack} {strategy}": [100 * accuracies[-1]]
-        for attack, row in answer["accuracy_by_round"].items()
+        for attack, row in output["accuracy_by_round"].items()
         for strategy, accuracies in row.items()
     }
 
 
-def _strategies(answer: Any, rounds: Sequence[int] = SKEWED_ROUNDS) -> Figures:
+def _strategies(output: Any, rounds: Sequence[int] = SKEWED_ROUNDS) -> Results:
     """Extract every seed's accuracy in percent after the given rounds."""
     return {
         f"{strategy} {round_}": [100 * accuracies[round_] for accuracies in seeds]
-        for strategy, seeds in answer["accuracy_by_round"].items()
+        for strategy, seeds in output["accuracy_by_round"].items()
         for round_ in rounds
     }
 
 
-def _compression(answer: Any) -> Figures:
+def _compression(output: Any) -> Results:
     return {
-        f"{encoding} {name}": [figure]
+        f"{encoding} {name}": [value]
         for encoding in get_args(Encoding)
-        for name, figure in (
-            ("mb", answer[encoding]["update_bytes"] / 1e6),
-            ("accuracy", 100 * answer[encoding]["accuracies"][-1]),
+        for name, value in (
+            ("mb", output[encoding]["update_bytes"] / 1e6),
+            ("accuracy", 100 * output[encoding]["accuracies"][-1]),
         )
     }
 
 
-def _privacy(answer: Any) -> Figures:
+def _privacy(output: Any) -> Results:
     """Extract the accuracy in percent for MNIST, and the AUROC for the fraud dataset."""
     return {
         f"{run['data']} {'none' if run['epsilon'] is None else format(run['epsilon'], 'g')}": [
             100 * run["accuracy"] if run["data"] == "mnist" else run["auroc"]
         ]
-        for run in answer
+        for run in output
     }
 
 
-def _peers(answer: Any) -> Figures:
+def _peers(output: Any) -> Results:
     """Extract each framework's summary. Recovery times are omitted if any recovery timed out."""
-    found: Figures = {}
-    for key, entry in answer.items():
+    results: Results = {}
+    for key, entry in output.items():
         for name in ("round_s", "pss_mb", "mb_a_round"):
-            found[f"{key} {name}"] = [entry["figures"][name]] if entry["figures"] else []
+            results[f"{key} {name}"] = [entry["figures"][name]] if entry["figures"] else []
         seconds = [recovery["next_model_s"] for recovery in entry["recoveries"]]
-        found[f"{key} next_model_s"] = [] if None in seconds else seconds
-    return found
+        results[f"{key} next_model_s"] = [] if None in seconds else seconds
+    return results
 
 
-PARTS: Mapping[str, Part] = {
-    "fraud": Part("python -m bench.fraud --seeds 3", dict),
-    "joining": Part("python -m bench.personalization", _joining),
-    "table1": Part("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
-    "failover": Part("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
-    "rounds": Part("python -m bench.rounds DATA --rounds 6 --interval 4", _rounds),
-    "exchanges": Part("python -m bench.exchanges DATA --turns 4", _exchanges),
-    "sums": Part("python -m bench.secagg --sites 5 40", _sums),
-    "scaling": Part("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
-    "large": Part("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large),
-    "attacks": Part("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
-    "strategies": Part("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
-    "digits": Part(
+BENCHMARKS: Mapping[str, Benchmark] = {
+    "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
+    "joining": Benchmark("python -m bench.personalization", _personalization),
+    "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
+    "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
+    "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --interval 4", _rounds),
+    "exchanges": Benchmark("python -m bench.exchanges DATA --turns 4", _exchanges),
+    "sums": Benchmark("python -m bench.secagg --sites 5 40", _secagg),
+    "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
+    "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
+    "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
+    "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
+    "digits": Benchmark(
         "python -m bench.strategies mean fedavgm fedadam fedyogi --rounds 40 --out OUT",
         lambda answer: _strategies(answer, [40]),
     ),
-    "compression": Part("python -m bench.compression DATA --out OUT", _compression),
-    "privacy": Part("python -m bench.privacy DATA", _privacy),
-    "peers": Part("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, by_name_only=True),
+    "compression": Benchmark("python -m bench.compression DATA --out OUT", _compression),
+    "privacy": Benchmark("python -m bench.privacy DATA", _privacy),
+    "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, opt_in=True),
 }

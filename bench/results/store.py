@@ -12,7 +12,7 @@ import torch
 from msgspec import Struct
 
 ROOT = Path(__file__).resolve().parents[2]
-FILE = ROOT / "docs" / "results.json"
+RESULTS_FILE = ROOT / "docs" / "results.json"
 
 
 class Values(tuple[float, ...]):
@@ -23,15 +23,15 @@ class Values(tuple[float, ...]):
         """The median."""
         return statistics.median(self)
 
-    def __format__(self, form: str) -> str:
+    def __format__(self, format_spec: str) -> str:
         """Format the median, with the range if there are several values; a dash if there are none."""
         if not self:
             return "–"
-        spread = f" ({min(self):{form}} to {max(self):{form}})" if len(self) > 1 else ""
-        return f"{self.median:{form}}{spread}"
+        spread = f" ({min(self):{format_spec}} to {max(self):{format_spec}})" if len(self) > 1 else ""
+        return f"{self.median:{format_spec}}{spread}"
 
 
-class Measured(Struct, frozen=True):
+class Measurement(Struct, frozen=True):
     """The latest measurement of one benchmark.
 
     Attributes:
@@ -47,24 +47,26 @@ class Measured(Struct, frozen=True):
         return Values(self.figures[name])
 
 
-Store = dict[str, Measured]
+Store = dict[str, Measurement]
 """Measurements by benchmark name."""
 
 
-def load(file: Path = FILE) -> Store:
+def load(file: Path = RESULTS_FILE) -> Store:
     """Load the saved measurements."""
     return msgspec.json.decode(file.read_bytes(), type=Store)
 
 
-def save(store: Store, file: Path = FILE) -> None:
+def save(store: Store, file: Path = RESULTS_FILE) -> None:
     """Overwrite the file with these measurements."""
     content = json.dumps(msgspec.to_builtins(dict(sorted(store.items()))), indent=2)
     # Keep each list of values on one line.
-    lists = re.sub(r"\[\s+([^]]*?)\s+\]", lambda found: f"[{', '.join(found[1].split())}]".replace(",,", ","), content)
-    file.write_text(lists + "\n", encoding="utf-8")
+    compact = re.sub(
+        r"\[\s+([^]]*?)\s+\]", lambda match: f"[{', '.join(match[1].split())}]".replace(",,", ","), content
+    )
+    file.write_text(compact + "\n", encoding="utf-8")
 
 
-def this_machine() -> str:
+def describe_machine() -> str:
     """Describe this machine's hardware and software versions."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())

@@ -74,7 +74,7 @@ async def _observe(setting: Setting, updates: int, seed: int, folder: Path) -> l
         await cluster.until(lambda: len(cluster.up) == setting.nodes)
         if not setting.stems:
             for node in cluster.up.values():
-                vars(node._conductor._outbound)["_stem"] = _NoStem()
+                vars(node._dispatcher._sender)["_router"] = _NoStem()
         seen: dict[tuple[int, NodeName, NodeName], Delivered] = {}
         while len(seen) < updates:
             await cluster.run(LOOKS_EVERY_S)

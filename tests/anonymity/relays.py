@@ -4,7 +4,7 @@ import random
 from collections.abc import Collection
 
 from appliance.common.ids import NodeName
-from appliance.exchange.sealed.anonymous_routing import GOES_ON, CrowdsRouter, ForwardToPeer
+from appliance.exchange.sealed.anonymous_routing import FORWARD_PROBABILITY, CrowdsRouter, ForwardToPeer
 
 
 def theory(relays: int, spies: int) -> float:
@@ -15,7 +15,7 @@ def theory(relays: int, spies: int) -> float:
     """
     honest = relays - spies
     first = spies / relays
-    ever = first / (1 - GOES_ON * honest / relays)
+    ever = first / (1 - FORWARD_PROBABILITY * honest / relays)
     return first + (ever - first) / honest + (1 - ever) / honest
 
 
@@ -39,12 +39,12 @@ def _guess(
     envelope_id: bytes,
     source: random.Random,
 ) -> NodeName:
-    holder, step = author, stems[author].begin(stems.keys())
+    holder, step = author, stems[author].first_hop(stems.keys())
     while isinstance(step, ForwardToPeer):
         if step.peer in hostile:
             return holder
         holder = step.peer
-        arrived = stems[holder].arrived(envelope_id, stems.keys())
+        arrived = stems[holder].next_hop(envelope_id, stems.keys())
         if arrived is None:
             break
         step = arrived

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.update_validation import parse_update
-from appliance.exchange.secagg.masking import MaskedNumbers, Masks
+from appliance.exchange.secagg.masking import Masks, RingVector
 from appliance.exchange.secagg.quantization import Quantizer
 from appliance.trainer.trainer import Trainer
 
@@ -77,17 +77,18 @@ class Sum:
         """Return what the leader reads if it takes a site's masked update for a readable one."""
         return self._decoded(self._masked[site], self._code.weight(self._updates[site].samples))
 
-    def _encoded(self, update: Update) -> dict[str, MaskedNumbers]:
+    def _encoded(self, update: Update) -> dict[str, RingVector]:
         return {
-            name: self._code.encode(values.reshape(-1), self._base[name].reshape(-1), update.samples)
+            name: self._code.quantize(values.reshape(-1), self._base[name].reshape(-1), update.samples)
             for name, values in update.weights.items()
         }
 
-    def _decoded(self, vector: dict[str, MaskedNumbers], samples: int) -> Change:
+    def _decoded(self, vector: dict[str, RingVector], samples: int) -> Change:
         return {
-            name: self._code.mean(numbers, samples).reshape(self._base[name].shape) for name, numbers in vector.items()
+            name: self._code.dequantize_mean(numbers, samples).reshape(self._base[name].shape)
+            for name, numbers in vector.items()
         }
 
 
-def _over(masks: Masks, vector: dict[str, MaskedNumbers]) -> dict[str, MaskedNumbers]:
-    return {name: masks.over(numbers) for name, numbers in vector.items()}
+def _over(masks: Masks, vector: dict[str, RingVector]) -> dict[str, RingVector]:
+    return {name: masks.apply(numbers) for name, numbers in vector.items()}

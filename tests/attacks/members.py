@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import Arrays, parse_model, serialise
+from appliance.aggregation.serialization import Arrays, parse_model, serialize
 from appliance.common.settings import Training
 from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.shards import Examples, Shard
@@ -66,7 +66,7 @@ def infer(images: Examples, setting: Setting, seed: int, missing: int | None = N
         own, *others = (update.weights for update in updates)
         one_by_one += [base, own, *others]
         summed += [base, own, moved(base, exchange.change(ATTACKER))]
-        model = serialise(moved(base, exchange.change()), sites[0].layout)
+        model = serialize(moved(base, exchange.change()), sites[0].layout)
     victims = _OTHERS if missing is None else [missing]
     return _advantages(one_by_one, parts, victims), _advantages(summed, parts, victims)
 

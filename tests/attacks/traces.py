@@ -8,9 +8,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from appliance.aggregation.serialization import parse_model, serialise
+from appliance.aggregation.serialization import parse_model, serialize
 from appliance.common.settings import Training
-from appliance.trainer.tabular.feature_encoder import parse
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
@@ -84,7 +84,9 @@ def diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Traces:
     present = np.zeros((len(patients), rare), bool)
     present[source.integers(len(patients), size=rare // 2), source.permutation(rare)[: rare // 2]] = True
     texts = ["common", *(f"rare {number}" for number in range(rare))]
-    options = parse({"label": "ill", "classes": ["no", "yes"], "numbers": ["age"], "categories": {"diagnosis": texts}})
+    options = parse_options(
+        {"label": "ill", "classes": ["no", "yes"], "numbers": ["age"], "categories": {"diagnosis": texts}}
+    )
     tasks: list[Task] = []
     for site, count in enumerate(patients):
         codes = np.ones(count)
@@ -132,7 +134,7 @@ def _follow(
     single, summed = traces(updates[VICTIM].change(base)), traces(exchange.change(ATTACKER))
     next_base = moved(base, exchange.change())
     left = [site for site in range(len(sites)) if site != VICTIM]
-    later = train([sites[site] for site in left], serialise(next_base, sites[0].layout), round_=2)
+    later = train([sites[site] for site in left], serialize(next_base, sites[0].layout), round_=2)
     missed = summed.any(1) & ~traces(Sum(next_base, later).change(ATTACKER)).any(1)
     has = present[VICTIM]
     others = present[ATTACKER + 1 :]

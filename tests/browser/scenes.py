@@ -6,23 +6,23 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.common.absence import REASONS, REFUSED, Absence, listed
-from appliance.common.ids import Monotonic, digest_of
+from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.ids import Monotonic, compute_digest
 from appliance.common.model_metadata import Gain, MetricName, Metrics
-from appliance.operator.diagnostics import FirstSeenTracker, advised
+from appliance.operator.diagnostics import FirstSeenTracker, diagnose
 from appliance.operator.views import (
     CertificateView,
     DiskView,
+    EvaluationView,
     EventView,
-    HereView,
-    JudgedView,
     LineageEntry,
+    LocalEvaluationView,
     ModelView,
     NetworkView,
     NodeView,
     SiteView,
     Status,
-    StudyStanding,
+    StudyPhase,
     StudyView,
 )
 from tests.unit.operator.entries import entry
@@ -49,11 +49,13 @@ def metrics_of(version: int) -> Metrics:
     )
 
 
-def _here() -> HereView:
+def _here() -> LocalEvaluationView:
     """Return what a site with 2,400 rows can tell: joining pays."""
     together = msgspec.structs.replace(metrics_of(MODELS - 2), samples=2400)
     alone, own = (msgspec.structs.replace(together, accuracy=together.accuracy + more) for more in (-0.031, 0.004))
-    return HereView(MODELS - 2, together, Gain("sha256:" + 64 * "a", together, alone, own, saved=0.08, error=0.02))
+    return LocalEvaluationView(
+        MODELS - 2, together, Gain("sha256:" + 64 * "a", together, alone, own, saved=0.08, error=0.02)
+    )
 
 
 def errors_of(version: int) -> Metrics:
@@ -73,7 +75,7 @@ def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = metrics_of
             updates=4 if version in LATE else 5,
             metrics=None if version == models - 1 else metrics(version),
             committed_at=now - 12.0 - 31.0 * (models - 1 - version),
-            absent={"node3": REASONS["late"]} if version in LATE else {},
+            absent={"node3": ABSENCE_TEXTS["late"]} if version in LATE else {},
         )
         for version in range(models)
     ]
@@ -99,7 +101,7 @@ def events() -> list[EventView]:
 
 def study(
     name: str = "digits",
-    state: StudyStanding = "training",
+    state: StudyPhase = "training",
     text: str = "trains: round 64",
     *,
     version: int | None = MODELS - 1,
@@ -116,16 +118,16 @@ def study(
         state=state,
         text=text,
         round=version,
-        model=None if version is None else ModelView(version, digest_of(name.encode()), None, None, 12.0),
+        model=None if version is None else ModelView(version, compute_digest(name.encode()), None, None, 12.0),
         metrics=metrics_of(version - 1) if version else None,
         best=None,
         sites={
             **dict.fromkeys(NODES, SiteView("waiting")),
-            **dict.fromkeys(undecided, SiteView("missing", REASONS["approval"])),
-            **dict.fromkeys(refused, SiteView("missing", REFUSED)),
+            **dict.fromkeys(undecided, SiteView("missing", ABSENCE_TEXTS["approval"])),
+            **dict.fromkeys(refused, SiteView("missing", STUDY_REFUSED_TEXT)),
         },
         watch=watch,
-        approvals="; ".join(f"{words} {listed(nodes)}" for words, nodes in decisions if nodes),
+        approvals="; ".join(f"{words} {format_names(nodes)}" for words, nodes in decisions if nodes),
         lacks=lacks,
         age_s=7400.0,
     )
@@ -143,7 +145,7 @@ def healthy(**changes: object) -> Status:
         participant="active",
         aggregator="inactive",
         round=MODELS,
-        model=ModelView(MODELS - 1, digest_of(b"head"), None, None, 12.0),
+        model=ModelView(MODELS - 1, compute_digest(b"head"), None, None, 12.0),
         peers=dict.fromkeys(NODES[1:], "up"),
         period_left_s=None,
         ready=True,
@@ -158,9 +160,9 @@ def healthy(**changes: object) -> Status:
         uptime_s=9000.0,
         network=NetworkView({}, {}, {}),
         faults=[],
-        judged=JudgedView(MODELS - 2, metrics_of(MODELS - 2)),
+        judged=EvaluationView(MODELS - 2, metrics_of(MODELS - 2)),
         here=_here(),
-        best=JudgedView(MODELS - 2, metrics_of(MODELS - 2)),
+        best=EvaluationView(MODELS - 2, metrics_of(MODELS - 2)),
         sites={**{node: SiteView("finished") for node in NODES}, "node3": SiteView("training")},
         at=now,
         leader_since_s=11_000.0,
@@ -195,18 +197,20 @@ def machine(node: str, **changes: object) -> NodeView:
 def told(status: Status, began_s_ago: float = 740.0) -> Status:
     """Return it as a node would: with its advice, and with problems that began some time ago."""
     since = FirstSeenTracker()
-    since.dated(advised(status), Monotonic(0.0))
-    return since.dated(advised(status), Monotonic(began_s_ago))
+    since.add_durations(diagnose(status), Monotonic(0.0))
+    return since.add_durations(diagnose(status), Monotonic(began_s_ago))
 
 
 def missing(absence: Absence, node: str = "node4") -> Status:
     """Return a cluster in which one site does not contribute."""
-    return healthy(sites={**healthy().sites, node: SiteView("missing", REASONS[absence])})
+    return healthy(sites={**healthy().sites, node: SiteView("missing", ABSENCE_TEXTS[absence])})
 
 
 def _down(*nodes: str, **changes: object) -> Status:
     peers = {peer: "down" if peer in nodes else "up" for peer in NODES[1:]}
-    sites = {node: SiteView("missing", REASONS["down"]) if node in nodes else SiteView("finished") for node in NODES}
+    sites = {
+        node: SiteView("missing", ABSENCE_TEXTS["down"]) if node in nodes else SiteView("finished") for node in NODES
+    }
     return healthy(peers=peers, sites=sites, **changes)
 
 
@@ -238,7 +242,7 @@ def _queue() -> Status:
             ),
             study("sepsis", "paused", "paused: an operator at node1 paused it", version=41, watch="auroc"),
         ],
-        sites={**healthy().sites, "node4": SiteView("missing", REFUSED)},
+        sites={**healthy().sites, "node4": SiteView("missing", STUDY_REFUSED_TEXT)},
     )
 
 
@@ -254,7 +258,7 @@ def _without_a_model(**changes: object) -> Status:
 
 def _amounts() -> Status:
     """A task without right answers, whose own metric is watched."""
-    newest, best = (JudgedView(version, errors_of(version)) for version in (62, 40))
+    newest, best = (EvaluationView(version, errors_of(version)) for version in (62, 40))
     trains = study(metrics=newest.metrics, watch=ERROR, better="lower")
     paused = study("sepsis", "paused", "paused: an operator at node1 paused it", metrics=Metrics(0.0, 0.31049, 900))
     changes = {"judged": newest, "best": best, "here": None, "watch": ERROR, "better": "lower"}
@@ -265,7 +269,7 @@ def _hospitals() -> Status:
     """Long names, and more than a few."""
     cities = ("berlin", "lyon", "porto", "graz", "turin", "malmoe", "ghent", "brno", "riga", "cork", "basel", "split")
     names = [f"{city}-university-hospital-1" for city in cities]
-    sites = {**dict.fromkeys(names, SiteView("finished")), names[3]: SiteView("missing", REASONS["late"])}
+    sites = {**dict.fromkeys(names, SiteView("finished")), names[3]: SiteView("missing", ABSENCE_TEXTS["late"])}
     return healthy(node=names[0], leader=names[2], peers=dict.fromkeys(names[1:], "up"), sites=sites)
 
 

@@ -258,10 +258,10 @@ async def test_a_page_that_lost_its_node_says_so_and_finds_it_again(browser: Bro
     window = await browser.new_context()
     seen = Shown(node, await window.new_page(), settings.port)
     async with operator_api(settings, tmp_path) as api:
-        with api.answered_by(node):
+        with api.attach(node):
             await seen.open()
         # The node ends its work, and its API says why.
-        api.tell("the disk is full; this node waits for space, and goes on by itself")
+        api.set_unavailable_reason("the disk is full; this node waits for space, and goes on by itself")
         await expect(seen.page.locator("#reign")).to_contain_text("the disk is full; this node waits for space")
         assert "No answer from node0. All below is " in await seen.text()
     # The whole process is gone.
@@ -270,7 +270,7 @@ async def test_a_page_that_lost_its_node_says_so_and_finds_it_again(browser: Bro
     found = await Axe().run(seen.page)
     assert found.violations_count == 0, found.generate_report()
     async with operator_api(settings, tmp_path) as api:
-        with api.answered_by(node):
+        with api.attach(node):
             await expect(seen.page.locator("#who")).to_have_text("node2 leads.")
             assert "live" in await seen.text()
     await window.close()
@@ -281,7 +281,7 @@ async def test_a_node_that_says_nothing_is_lost_too(browser: Browser, monkeypatc
     async with shown(browser, healthy()) as seen:
         await seen.page.clock.install()
         await seen.open()
-        monkeypatch.setattr(console_module, "SAY_EVERY_S", 1e9)
+        monkeypatch.setattr(console_module, "KEEPALIVE_INTERVAL_S", 1e9)
         await seen.page.clock.fast_forward(7000)
         await expect(seen.page.locator("#who")).to_have_text("No answer from node0.")
         await expect(seen.page.locator("#who")).to_have_text("node2 leads.")
@@ -290,7 +290,7 @@ async def test_a_node_that_says_nothing_is_lost_too(browser: Browser, monkeypatc
 async def test_a_page_opened_while_the_node_has_no_space_says_why(browser: Browser, tmp_path: Path) -> None:
     settings = Operator(port=free_ports())
     async with operator_api(settings, tmp_path) as api, await browser.new_context() as window:
-        api.tell("the disk is full")
+        api.set_unavailable_reason("the disk is full")
         page = await window.new_page()
         await page.goto(f"http://127.0.0.1:{settings.port}/")
         await expect(page.locator("main")).to_contain_text("This node can't work. the disk is full")

@@ -13,7 +13,7 @@ from appliance.common.errors import StateError
 from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.settings import Consensus
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.node.core import NodeCore
 from appliance.raft import messages as consensus_messages
 from appliance.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
@@ -36,7 +36,7 @@ def kept_update(content: bytes, scratch: Path) -> None:
     if not isinstance(found, PendingUpdate):
         assert not (folder / "update").exists(), "what can't be read is removed"
         return
-    store.keep(found, weights)
+    store.save(found, weights)
     again = store.get()
     assert msgspec.msgpack.encode(again) == msgspec.msgpack.encode(found)
 
@@ -53,7 +53,7 @@ def residual(content: bytes, scratch: Path) -> None:
         assert not (folder / "residual").exists(), "what can't be read is removed"
         return
     store.put_next(found)
-    store.settle(found.update_id, found.key_id)
+    store.resolve_next(found.update_id, found.key_id)
 
 
 def checkpoint(content: bytes, scratch: Path) -> None:
@@ -63,19 +63,19 @@ def checkpoint(content: bytes, scratch: Path) -> None:
     folder = scratch / "training"
     store = CheckpointStore(folder)
     (folder / "checkpoint").write_bytes(whole)
-    found = store.get()
+    found = store.load()
     if not isinstance(found, Checkpoint):
         assert not (folder / "checkpoint").exists(), "what can't be read is removed"
         return
-    store.put(found)
-    assert store.get() == found
+    store.save(found)
+    assert store.load() == found
 
 
 def studies(content: bytes) -> None:
     """Entries that a leader had committed, or the state in a snapshot: whoever can read it can show it to others."""
     with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         _check_core(_entries_decoder.decode(content))
-    _check_core([content[: consensus_messages.ENTRY_LIMIT]])
+    _check_core([content[: consensus_messages.MAX_ENTRY_BYTES]])
     _check_core([], content)
 
 
@@ -85,11 +85,11 @@ def _check_core(entries: list[bytes], state: bytes | None = None) -> None:
         if state is not None:
             core.restore(state, _NOW)
         for index, entry in enumerate(entries, start=1):
-            core.entries_committed([consensus_messages.Entry(index, 1, "data", entry)], _NOW)
+            core.on_entries_committed([consensus_messages.Entry(index, 1, "data", entry)], _NOW)
     core.tick(_NOW)
     for found in core.studies.by_name.values():
-        shown = [found.study, found.first, *found.lineage.entries]
-        kinds = [Study, FirstModel, *(GlobalModel for _ in found.lineage.entries)]
+        shown = [found.study, found.initial, *found.lineage.entries]
+        kinds = [Study, InitialModel, *(GlobalModel for _ in found.lineage.entries)]
         for each, kind in zip(shown, kinds, strict=True):
             assert msgspec.json.decode(msgspec.json.encode(each), type=kind) == each
     again = _new_core()
@@ -105,7 +105,7 @@ def _new_core() -> NodeCore:
         consensus=Consensus(),
         key_rounds=100,
         term=0,
-        kept=None,
+        pending_update=None,
         stored=frozenset(),
         now=_NOW,
     )
@@ -116,11 +116,11 @@ def shard(content: bytes, scratch: Path) -> None:
     file = scratch / "shard.safetensors"
     file.write_bytes(content)
     try:
-        read = shards.read(file)
+        read = shards.read_shard(file)
     except (OSError, ValueError):
         return
     for each in read:
         assert each.labels.shape == (len(each),)
         assert each.images.shape == (len(each), 28, 28)
-    file.write_bytes(shards.encode(*read))
-    assert shards.encode(*shards.read(file)) == file.read_bytes()
+    file.write_bytes(shards.encode_shard(*read))
+    assert shards.encode_shard(*shards.read_shard(file)) == file.read_bytes()

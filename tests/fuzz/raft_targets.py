@@ -61,10 +61,10 @@ def begin(opened: ConsensusLog) -> Raft:
     """Return a core that begins with what a disk has."""
     return Raft(
         node="node1",
-        bootstrap=membership.of(MEMBERS),
+        bootstrap=membership.make_membership(MEMBERS),
         settings=Consensus(),
         hard_state=opened.hard_state,
-        kept=opened.kept,
+        persisted=opened.recovered,
         random=random.Random(1),
         now=Monotonic(0.0),
         keys=VirtualKeys("node1"),
@@ -75,8 +75,8 @@ def voters(content: bytes, scratch: Path) -> None:
     """The file that says who votes: under a sound checksum, or as it is."""
     folder = scratch / "voters"
     folder.mkdir(exist_ok=True)
-    (folder / "vote").write_bytes(wal.frame(msgspec.msgpack.encode([("vote", 3, None)])))
-    for each in (content, wal.frame(content)):
+    (folder / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 3, None)])))
+    for each in (content, wal.encode_frame(content)):
         (folder / "voters").write_bytes(each)
         try:
             with ConsensusLog(folder) as opened:
@@ -90,13 +90,13 @@ def voters(content: bytes, scratch: Path) -> None:
 def certificates(content: bytes, identity: NodeIdentity, scratch: Path) -> None:
     """A certificate that a member shows; the file of those that a node knows, with a sound checksum or as it is."""
     file = scratch / "certificates"
-    for written in (b"", content, wal.frame(content)):
+    for written in (b"", content, wal.encode_frame(content)):
         file.write_bytes(written) if written else file.unlink(missing_ok=True)
         try:
             known = ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file)
         except StateError:
             continue
         with contextlib.suppress(RemoteError):
-            known.learn(content)
+            known.add_certificate(content)
         before = known.certificates
         assert ConsensusSigner(lambda: identity, lambda: identity.trust, "demo", file).certificates == before

@@ -17,16 +17,16 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.compression import encode as encode_update
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Moment, count_of, serialise_model, state_name
-from appliance.common.ids import digest_of
+from appliance.aggregation.serialization import Moment, element_count, serialize_model, state_name
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import TaskSettings
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.crypto.envelope import seal
 from appliance.crypto.envelope.padding import pad
-from appliance.exchange.sealed.blind_tokens import Wallet
-from appliance.mesh.stream import FrameKind, Hello, frame
-from appliance.pki.authority import certificate_pem, key_pem, new_key, request_pem
+from appliance.exchange.sealed.blind_tokens import TokenClient
+from appliance.mesh.stream import FrameKind, Hello, encode_frame
+from appliance.pki.authority import certificate_pem, csr_pem, generate_key, key_pem
 from appliance.pki.trust_store import revoke
 from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.raft import messages as consensus
@@ -127,21 +127,21 @@ _SNAPSHOT = Snapshot(
     b"state",
     bytes(range(32)),
 )
-_INITIAL = GlobalModel("s", 0, 0, 1, "node0", digest_of(b"0"), None, 5, 0, 0, 1.8e9)
+_INITIAL = GlobalModel("s", 0, 0, 1, "node0", compute_digest(b"0"), None, 5, 0, 0, 1.8e9)
 _NEXT = GlobalModel(
-    *("s", 1, 1, 1, "node0", digest_of(b"1"), _INITIAL.digest, 5, 3, 300, 1.8e9, 4.5, "ann 1"),
+    *("s", 1, 1, 1, "node0", compute_digest(b"1"), _INITIAL.digest, 5, 3, 300, 1.8e9, 4.5, "ann 1"),
     judged=Metrics(0.5, 1.0, 50, auroc=0.7),
     absent={"node3": "disk", "node4": "down"},
 )
 _STUDY = Study("s", task=TaskSettings(options={"note": "x" * 400}))
 _CHANGES: tuple[Change, ...] = (
-    StartStudy(_STUDY, FirstModel(_INITIAL.digest, "ann 1")),
+    StartStudy(_STUDY, InitialModel(_INITIAL.digest, "ann 1")),
     SetApproval("s", _STUDY.digest, approves=True),
     SetStudyState("s", "pause"),
 )
 _KEPT = {
     "update": PendingUpdate(bytes(16), "s", 1, _INITIAL.digest, 100, b"counts"),
-    "weights": digest_of(b"weights"),
+    "weights": compute_digest(b"weights"),
 }
 _CHECKPOINT = msgspec.msgpack.encode(CheckpointHeader(TrainingId(7, _INITIAL.digest, _INITIAL.digest), 2, 31))
 _EXAMPLES = shards.Examples(np.zeros((1, 28, 28), np.uint8), np.array([7], np.uint8))
@@ -187,7 +187,7 @@ def _examples() -> dict[str, list[bytes]]:
         "kept_update": [msgspec.msgpack.encode(_KEPT)],
         "residual": [msgspec.msgpack.encode(Residual(bytes(16), "digits", bytes(32), memoryview(b"weights")))],
         "studies": list(_committed()),
-        "shard": [shards.encode(_EXAMPLES, _EXAMPLES)],
+        "shard": [shards.encode_shard(_EXAMPLES, _EXAMPLES)],
     }
 
 
@@ -197,10 +197,10 @@ def _committed() -> Iterator[bytes]:
     for number, change in enumerate(_CHANGES):
         committed = CommittedChange(number.to_bytes(16), "node0", 1.8e9, change)
         entries += [msgspec.msgpack.encode(committed), *map(msgspec.msgpack.encode, parts_of(committed))]
-        studies.apply(committed)
+        studies.apply_change(committed)
     for model in (_INITIAL, _NEXT):
         entries.append(msgspec.msgpack.encode(model))
-        assert studies.add(model)
+        assert studies.apply_model(model)
     yield from entries
     yield msgspec.msgpack.encode(entries)
     yield studies.encode()
@@ -214,8 +214,8 @@ def _counts() -> Iterator[bytes]:
 
 
 def _sums() -> Iterator[bytes]:
-    yield ColumnSums.none(SUMMED_COLUMNS).encode()
-    yield ColumnSums.of(np.arange(40, dtype=np.float32).reshape(20, SUMMED_COLUMNS) - 9.5).encode()
+    yield ColumnSums.zeros(SUMMED_COLUMNS).encode()
+    yield ColumnSums.from_table(np.arange(40, dtype=np.float32).reshape(20, SUMMED_COLUMNS) - 9.5).encode()
 
 
 def _tables() -> Iterator[bytes]:
@@ -231,7 +231,11 @@ def _frames() -> bytes:
     """Return what comes first on a lane."""
     hello = msgspec.msgpack.encode(Hello(1, b"12345678", 0))
     names = msgspec.msgpack.encode(["node0", "node1"])
-    return frame(FrameKind.HELLO, hello) + frame(FrameKind.ALIVE, names) + frame(FrameKind.CONSENSUS, b"a message")
+    return (
+        encode_frame(FrameKind.HELLO, hello)
+        + encode_frame(FrameKind.KEEPALIVE, names)
+        + encode_frame(FrameKind.CONSENSUS, b"a message")
+    )
 
 
 def _envelopes() -> Iterator[bytes]:
@@ -255,15 +259,15 @@ def _lists(serials: list[int]) -> tuple[bytes, bytes]:
 def _models() -> Iterator[bytes]:
     """Yield the network alone, and with each state."""
     arrays = {tensor.name: np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
-    yield serialise_model(arrays, LAYOUT)
+    yield serialize_model(arrays, LAYOUT)
     for moment in get_args(Moment):
         arrays |= {state_name(moment, tensor.name): np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
-        yield serialise_model(arrays, LAYOUT)
+        yield serialize_model(arrays, LAYOUT)
 
 
 def _encoded_updates() -> Iterator[bytes]:
     base = {tensor.name: np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
-    steps = {tensor.name: np.arange(count_of(tensor), dtype=np.float32).reshape(tensor.shape) for tensor in LAYOUT}
+    steps = {tensor.name: np.arange(element_count(tensor), dtype=np.float32).reshape(tensor.shape) for tensor in LAYOUT}
     update = {name: array + np.float32(0.3) * steps[name] for name, array in base.items()}
     for encoding in ENCODINGS:
         yield encode_update(update, base, LAYOUT, encoding)[0]
@@ -277,15 +281,15 @@ def _history() -> Bench:
     bench.propose("a", b"two")
     bench.down.clear()
     bench.join("e")
-    bench.nodes["a"].add("e", "place", bench.now)
+    bench.nodes["a"].add_learner("e", "place", bench.now)
     bench.pass_time(10 * HEARTBEAT)
     bench.sign_life()
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"state", keep=0)
-    bench.nodes["a"].transfer(bench.now)
+    bench.nodes["a"].transfer_leadership(bench.now)
     bench.pass_time(10 * HEARTBEAT)
     bench.join("f")
     leader = bench.leaders().pop()
-    bench.nodes[leader].add("f", "place", bench.now)
+    bench.nodes[leader].add_learner("f", "place", bench.now)
     bench.pass_time(10 * HEARTBEAT)
     return bench
 
@@ -294,8 +298,8 @@ def _said() -> Iterator[bytes]:
     """Yield the first message of each kind, and of each kind of claim, as members say them."""
     bench, seen = _history(), set()
     messages: list[consensus.RaftMessage] = [message for _, _, message in bench.sent]
-    for message in [*messages, consensus.SnapshotOffer(1, 9), bench.nodes["a"].sign_of_life()]:
-        claim = getattr(message, "claim", None)
+    for message in [*messages, consensus.SnapshotOffer(1, 9), bench.nodes["a"].build_ping()]:
+        claim = getattr(message, "to_vote", None)
         about = claim.kind if isinstance(claim, consensus.Vote) else getattr(message, "trial", None)
         kind = type(message), about, bool(getattr(message, "entries", ()))
         if kind not in seen:
@@ -314,13 +318,13 @@ def _log_files(snapshot: bytes) -> Iterator[bytes]:
     proven = msgspec.msgpack.encode([("proven", state.proof, state.entries), ("signed", state.signed)])
     for payload in (first, msgspec.msgpack.encode([("begins", 0, 0)]), records, proven):
         yield bytes([129]) + payload
-        yield bytes([0]) + wal.frame(payload)
-    yield bytes([0]) + wal.frame(records) + wal.frame(more)
-    yield bytes([0]) + wal.frame(records) + wal.frame(more)[:-3]
+        yield bytes([0]) + wal.encode_frame(payload)
+    yield bytes([0]) + wal.encode_frame(records) + wal.encode_frame(more)
+    yield bytes([0]) + wal.encode_frame(records) + wal.encode_frame(more)[:-3]
     yield bytes([130]) + msgspec.msgpack.encode([("vote", 3, None, None)])
-    yield from (bytes([1]) + wal.frame(payload) for payload in (vote, old_vote))
+    yield from (bytes([1]) + wal.encode_frame(payload) for payload in (vote, old_vote))
     yield bytes([128 + 3]) + snapshot
-    yield bytes([2]) + wal.frame(snapshot)
+    yield bytes([2]) + wal.encode_frame(snapshot)
     own = ("entry", consensus.Entry(1, 1, "leads", b"node1"))
     for choice, written in (
         (129, [own, ("entry", _member_entry(2)), ("commit", 1)]),
@@ -336,13 +340,13 @@ def _member_entry(index: int) -> consensus.Entry:
 
 
 def _certificates() -> Iterator[bytes]:
-    key = new_key()
+    key = generate_key()
     own = authority()
     for host in ("", "127.0.0.1"):
         issued = own.issue("node1", key.public_key(), host=host, now=WHEN)
         yield issued.public_bytes(Encoding.DER)
         yield certificate_pem(issued)
-    yield request_pem("node1", key)
+    yield csr_pem("node1", key)
     yield certificate_pem(own.certificate)
     yield own.certificate.public_bytes(Encoding.DER)
     yield key_pem(key)
@@ -350,13 +354,13 @@ def _certificates() -> Iterator[bytes]:
 
 def _known_certificates() -> Iterator[bytes]:
     """Yield one, and what the file has of several."""
-    shown = [authority().issue(name, new_key().public_key(), now=WHEN) for name in ("node1", "node2")]
+    shown = [authority().issue(name, generate_key().public_key(), now=WHEN) for name in ("node1", "node2")]
     written = [each.public_bytes(Encoding.DER) for each in shown]
     yield written[0]
     yield msgspec.msgpack.encode(written)
 
 
 def _tokens() -> Iterator[bytes]:
-    yield Wallet(ROUND_KEY).ask(recipient().recipient.rsa, ROUND_KEY)
+    yield TokenClient(ROUND_KEY).blind(recipient().recipient.rsa, ROUND_KEY)
     yield b"\x07" * 256
     yield b"\x07" * 288

@@ -69,7 +69,7 @@ def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
         return content[:1] + mutate(content[1:], most - 1, seed, plain)
     payloads, position = [], 1
     while position < len(content):
-        payload, position = wal.parse(content, position)
+        payload, position = wal.decode_frame(content, position)
         if payload is None:
             return plain(content, most)
         payloads.append(payload)
@@ -77,7 +77,7 @@ def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
     payloads[chosen] = mutate(payloads[chosen], most, seed, plain)
     if chance.random() < 0.1:
         payloads.insert(chosen, chance.choice(payloads))
-    framed = content[:1] + b"".join(map(wal.frame, payloads))
+    framed = content[:1] + b"".join(map(wal.encode_frame, payloads))
     return plain(content, most) if len(framed) > most else framed
 
 

@@ -18,7 +18,7 @@ def sums(content: bytes) -> None:
     except RemoteError:
         return
     assert parsed.encode() == content
-    assert is_finite((parsed + parsed).pooled())
+    assert is_finite((parsed + parsed).pooled_statistics())
 
 
 def table(content: bytes, scratch: Path) -> None:
@@ -29,7 +29,7 @@ def table(content: bytes, scratch: Path) -> None:
         read = Table(path)
         for name in read.names:
             read.summary(name)
-            read.texts(name)
-        assert read.where(read.rows - 1)
+            read.categorical_column(name)
+        assert read.location(read.num_rows - 1)
     with contextlib.suppress(OperatorError):
         Table(path, ["income"], ["job"])

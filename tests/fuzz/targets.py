@@ -19,7 +19,7 @@ from cryptography import x509
 
 from appliance.aggregation.compression import encode
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import parse_model, serialise_model
+from appliance.aggregation.serialization import parse_model, serialize_model
 from appliance.aggregation.update_validation import is_finite, parse_update
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.model_metadata import Encoding, TensorLayout
@@ -31,14 +31,14 @@ from appliance.crypto import blind_rsa
 from appliance.crypto.envelope import keys, seal
 from appliance.crypto.envelope.header import format_header, parse_header
 from appliance.crypto.envelope.keys import PrivateKey
-from appliance.crypto.envelope.padding import BLOCK, pad, padded_length, unpad
-from appliance.exchange.sealed.blind_tokens import Token, TokenIssuer, Wallet
-from appliance.mesh.stream import FrameKind, FrameReader, read_hello, read_names
-from appliance.pki.authority import Authority, new_key
-from appliance.pki.certificates import MALFORMED, cluster_of, has_signed, is_issued_by, node_name_of
+from appliance.crypto.envelope.padding import BLOCK_BYTES, pad, padded_length, unpad
+from appliance.exchange.sealed.blind_tokens import Token, TokenClient, TokenIssuer
+from appliance.mesh.stream import FrameKind, FrameReader, decode_hello, decode_keepalive
+from appliance.pki.authority import Authority, generate_key
+from appliance.pki.certificates import X509_ERRORS, get_cluster_name, get_node_name, is_issued_by, verify_signature
 from appliance.pki.identity import NodeIdentity, read_certificate
 from appliance.pki.leader_statements import StatementVerifier
-from appliance.pki.trust_store import TrustStore, parse_list
+from appliance.pki.trust_store import TrustStore, parse_crl
 from appliance.protocol import messages
 from appliance.raft import membership
 from appliance.raft import messages as consensus_messages
@@ -66,7 +66,7 @@ WHEN = datetime(2026, 6, 1, tzinfo=UTC)
 WITH_SNAPSHOT = 0x40
 """In the first byte of what ``log`` takes: a snapshot lies beside the log."""
 
-_BESIDE_A_LOG = Snapshot(2, 2, membership.of(MEMBERS), {}, None, {}, b"")
+_BESIDE_A_LOG = Snapshot(2, 2, membership.make_membership(MEMBERS), {}, None, {}, b"")
 _AUTHORITY = Path(__file__).with_name("authority.pem")
 _SCRATCH = tempfile.TemporaryDirectory(
     prefix="p2pfl-fuzz-",
@@ -87,14 +87,16 @@ def authority() -> Authority:
 
 def identity() -> NodeIdentity:
     """Return the identity of node1."""
-    ca, key = authority(), new_key()
+    ca, key = authority(), generate_key()
     files = Identity(_AUTHORITY, _AUTHORITY, _AUTHORITY)
-    return NodeIdentity(files, TrustStore.of(ca), ca.certificate, ca.issue("node1", key.public_key(), now=WHEN), key)
+    return NodeIdentity(
+        files, TrustStore.from_authority(ca), ca.certificate, ca.issue("node1", key.public_key(), now=WHEN), key
+    )
 
 
 _RECIPIENT, _PLAIN = recipient(), vectors.recipient(hybrid=False)
 _CA = authority()
-_VERIFIER = StatementVerifier(TrustStore.of(_CA), CLUSTER, MEMBERS, lambda: WHEN)
+_VERIFIER = StatementVerifier(TrustStore.from_authority(_CA), CLUSTER, MEMBERS, lambda: WHEN)
 
 
 def mesh(content: bytes) -> None:
@@ -126,7 +128,7 @@ def to_leader(content: bytes) -> None:
         except RemoteError:
             continue
         written = messages.encode(message)
-        again = unpad(b"".join(pad(padded_length(len(written)) + BLOCK, written)))
+        again = unpad(b"".join(pad(padded_length(len(written)) + BLOCK_BYTES, written)))
         assert again == written
         assert messages.encode(messages.decode_to_leader(again)) == written
 
@@ -164,10 +166,10 @@ def envelope(content: bytes) -> None:
 def revocations(content: bytes) -> None:
     """A revocation list."""
     try:
-        found = parse_list(content, _CA.certificate)
+        found = parse_crl(content, _CA.certificate)
     except RemoteError:
         return
-    assert parse_list(found.der, _CA.certificate) == found
+    assert parse_crl(found.der, _CA.certificate) == found
 
 
 def model(content: bytes) -> None:
@@ -176,8 +178,8 @@ def model(content: bytes) -> None:
         arrays = parse_model(content, LAYOUT)
     except RemoteError:
         return
-    written = serialise_model(arrays, LAYOUT)
-    assert serialise_model(parse_model(written, LAYOUT), LAYOUT) == written
+    written = serialize_model(arrays, LAYOUT)
+    assert serialize_model(parse_model(written, LAYOUT), LAYOUT) == written
     try:
         update = parse_update(content, LAYOUT)
     except RemoteError:
@@ -223,9 +225,9 @@ def _frames_in(parts: Iterable[bytes]) -> list[tuple[int, bytes]]:
             for kind, said in reader.feed(part):
                 found.append((kind, said))
                 if kind == FrameKind.HELLO:
-                    read_hello(said)
-                elif kind == FrameKind.ALIVE:
-                    read_names(said)
+                    decode_hello(said)
+                elif kind == FrameKind.KEEPALIVE:
+                    decode_keepalive(said)
     return found
 
 
@@ -247,7 +249,7 @@ def snapshot(content: bytes) -> None:
         return
     written = encode_snapshot(parsed)
     assert encode_snapshot(decode_snapshot(written)) == written
-    assert parsed.count_turns().taken == parsed.turns
+    assert parsed.leader_turns().counts == parsed.turns
 
 
 def log(content: bytes) -> None:
@@ -265,18 +267,18 @@ def log(content: bytes) -> None:
     for file in folder.iterdir():
         file.unlink()
     if name != "vote":
-        (folder / "vote").write_bytes(wal.frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
+        (folder / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 2**61, "node1")])))
     if content[0] & WITH_SNAPSHOT:
-        (folder / "snapshot").write_bytes(wal.frame(encode_snapshot(_BESIDE_A_LOG)))
-    (folder / name).write_bytes(wal.frame(content[1:]) if framed else content[1:])
+        (folder / "snapshot").write_bytes(wal.encode_frame(encode_snapshot(_BESIDE_A_LOG)))
+    (folder / name).write_bytes(wal.encode_frame(content[1:]) if framed else content[1:])
     try:
         with ConsensusLog(folder) as opened:
-            found = opened.hard_state, dataclasses.replace(opened.kept, entries=tuple(opened.kept.entries))
+            found = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
     except StateError:
         return
     rafts.begin(opened)
     with ConsensusLog(folder) as opened:
-        again = opened.hard_state, dataclasses.replace(opened.kept, entries=tuple(opened.kept.entries))
+        again = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
     assert again == found, "opening it changed what it says"
 
 
@@ -288,7 +290,7 @@ def certificate(content: bytes) -> None:
     file.write_bytes(content)
     for read in (
         lambda: read_certificate(file),
-        lambda: _CA.issue_from_request(content),
+        lambda: _CA.issue_from_csr(content),
         lambda: Authority.parse(_AUTHORITY.read_bytes(), content),
     ):
         try:
@@ -297,12 +299,12 @@ def certificate(content: bytes) -> None:
             continue
     try:
         parsed = x509.load_der_x509_certificate(content)
-    except MALFORMED:
+    except X509_ERRORS:
         return
-    node_name_of(parsed)
+    get_node_name(parsed)
     is_issued_by(parsed, _CA.certificate)
-    has_signed(parsed, content[:70], content)
-    cluster_of(parsed)
+    verify_signature(parsed, content[:70], content)
+    get_cluster_name(parsed)
 
 
 def configuration(content: bytes) -> None:
@@ -333,11 +335,11 @@ def study_file(content: bytes) -> None:
 def tokens(content: bytes) -> None:
     """What members and leaders send each other about tokens: the blinded message, its signature, and the token."""
     mint = TokenIssuer(_RECIPIENT.rsa, lambda length: b"\x05" * length)
-    wallet = Wallet(ROUND_KEY)
+    wallet = TokenClient(ROUND_KEY)
     for use in (
         lambda: mint.sign("node1", content),
-        lambda: wallet.take(_RECIPIENT.recipient.rsa, ROUND_KEY, content),
-        lambda: mint.check(Token(content[:32], content[32:])),
+        lambda: wallet.finalize(_RECIPIENT.recipient.rsa, ROUND_KEY, content),
+        lambda: mint.verify(Token(content[:32], content[32:])),
         lambda: blind_rsa.verify(b"message", content, _RECIPIENT.recipient.rsa),
     ):
         try:

@@ -43,7 +43,7 @@ def test_the_valid_logs_get_past_their_reader(monkeypatch: pytest.MonkeyPatch) -
     opened = []
 
     def note(log: ConsensusLog) -> None:
-        opened.append((len(log.kept.entries), log.hard_state.commit))
+        opened.append((len(log.recovered.entries), log.hard_state.commit))
 
     monkeypatch.setattr(raft_targets, "begin", note)
     for file in sorted((CORPUS / "log").glob("seed-*")):

@@ -71,13 +71,13 @@ def test_what_is_no_msgpack_is_left_to_libfuzzer(content: bytes) -> None:
 
 def test_frames_of_a_log_keep_sound_checksums() -> None:
     content = b"\0" + b"".join(
-        wal.frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
+        wal.encode_frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
     )
     sound = 0
     for seed in SEEDS:
         changed = mutate_log(content, 4096, seed, flip)
-        payload, end = wal.parse(changed, 1)
-        sound += payload is not None and wal.parse(changed, end)[0] is not None and changed != content
+        payload, end = wal.decode_frame(changed, 1)
+        sound += payload is not None and wal.decode_frame(changed, end)[0] is not None and changed != content
     assert sound > 0.6 * len(SEEDS)
 
 

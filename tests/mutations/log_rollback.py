@@ -52,14 +52,14 @@ LOSSES = (
     Mutation(
         "a node that was removed is remembered",
         MEMORY,
-        "        self.signed = {node: end for node, end in self.signed.items() if node in members}\n",
+        "        self.high_water_marks = {node: prepared for node, prepared in self.high_water_marks.items() if node in members}\n",
         "",
         "a node that is added again passes for one whose log went back",
     ),
     Mutation(
         "a lost log is not told",
         MEMORY,
-        "            self._doubted[node] = self.signed[node], sign.proven\n",
+        "            self._suspects[node] = self.high_water_marks[node], ping.prepared\n",
         "            pass\n",
         "nobody mends a node that was restored from an old copy",
     ),

@@ -129,8 +129,8 @@ MEMBERS = (
     Mutation(
         "a snapshot shares its turns",
         TURNS,
-        "self.taken = dict(taken or {})",
-        "self.taken = {} if taken is None else taken",
+        "self.counts = dict(counts or {})",
+        "self.counts = {} if counts is None else counts",
         "the snapshot changes with what is committed after it",
     ),
     Mutation(
@@ -164,7 +164,7 @@ MEMBERS = (
     Mutation(
         "a snapshot that one member has",
         FETCHED,
-        "for voter in voters.voters) <= voters.liars:",
+        "for voter in voters.voters) <= voters.max_faulty:",
         "for voter in voters.voters) <= 0:",
         "one liar gives others a false state",
     ),
@@ -199,15 +199,15 @@ MEMBERS = (
     Mutation(
         "after a crash a log of another history stays",
         SNAPSHOT,
-        "if 0 <= place < len(self.entries) and self.entries[place].term == snapshot.term:",
-        "if 0 <= place < len(self.entries):",
+        "if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:",
+        "if 0 <= offset < len(self.entries):",
         "entries that contradict the snapshot are behind it (figure 13, rule 7)",
     ),
     Mutation(
         "after a crash the log is dropped",
         SNAPSHOT,
-        "if 0 <= place < len(self.entries) and self.entries[place].term == snapshot.term:",
-        "if place < 0:",
+        "if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:",
+        "if offset < 0:",
         "entries that were acknowledged, behind the snapshot, are lost",
     ),
     Mutation(

@@ -73,15 +73,15 @@ REPLICATION = (
     Mutation(
         "any entry before will do",
         FOLLOWING,
-        "if not log.leads_to(previous):",
+        "if not log.matches(previous):",
         "if previous.index > log.last_index:",
         "logs with the same last entry differ before it (log matching)",
     ),
     Mutation(
         "a follower claims its whole log",
         FOLLOWING,
-        "return AppendEntriesReply(term, True, agreed, proven, NOTHING, is_ahead)",
-        "return AppendEntriesReply(term, True, log.last_index, proven, NOTHING, is_ahead)",
+        "return AppendEntriesReply(term, True, match_index, certified_index, NULL_ENTRY_ID, is_ahead)",
+        "return AppendEntriesReply(term, True, log.last_index, certified_index, NULL_ENTRY_ID, is_ahead)",
         "a tail that the leader does not have counts for a majority",
     ),
     Mutation(
@@ -137,7 +137,7 @@ REPLICATION = (
     Mutation(
         "turns are not counted",
         TURNS,
-        "            self.taken[self.last_leader] = self.taken.get(self.last_leader, 0) + 1\n",
+        "            self.counts[self.last_leader] = self.counts.get(self.last_leader, 0) + 1\n",
         "",
         "leadership goes back and forth between the same two",
     ),

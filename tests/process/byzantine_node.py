@@ -20,14 +20,14 @@ from appliance.common.model_metadata import GlobalModel
 from appliance.consensus.driver import ConsensusDriver
 from appliance.node.handlers.aggregator import AggregatorHandler
 from appliance.node.node import RunningNode
-from appliance.pki.request_signing import sign
-from appliance.protocol.log_entries import read_entry
+from appliance.pki.request_signing import sign_request
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
 from appliance.raft.core import Raft
-from appliance.raft.hash_chain import following
+from appliance.raft.hash_chain import next_point
 from appliance.raft.messages import AppendEntries, Entry, Index, LogPoint, QuorumCertificate, RaftMessage
 from appliance.raft.ready import Role
-from appliance.rounds.actions import LeadingAction
+from appliance.rounds.actions import CommonAggregatorAction
 from appliance.systemd.notify import Notifier
 from tests.unit.consensus.loopback import claims_to_lead
 
@@ -40,7 +40,7 @@ IDLE = "leads and does nothing"
 FOR_OTHERS = "removes a member alone, and asks in another one's name"
 LIES = (CLAIMS, UNREADABLE, TWO_HISTORIES, IDLE, FOR_OTHERS)
 
-_tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.perform
+_tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.execute
 
 
 class Liar:
@@ -62,19 +62,19 @@ class Liar:
         _tick(node, notifier)
         with contextlib.suppress(FileNotFoundError):
             self.lie = (self._folder / LIE).read_text()
-        consensus = node._shells.consensus
+        consensus = node._services.consensus
         assert isinstance(consensus, ConsensusDriver)
         if self.lie == CLAIMS:
             me, members = node._core.node, consensus.status().membership
-            for claim in claims_to_lead(me, members, node._shells.signatures.sign):
+            for claim in claims_to_lead(me, members, node._services.signer.sign):
                 for peer in members.voters.keys() - {me}:
-                    consensus._lanes.send(peer, claim)
+                    consensus._transport.send(peer, claim)
             self._told()
         elif node._core.is_leading and self._lied_in != node._core.term and self.lie in {UNREADABLE, FOR_OTHERS}:
             self._lied_in = node._core.term
             consensus._raft._validate = lambda _: None
             work = self._propose_unreadable(consensus) if self.lie == UNREADABLE else self._speak_for(node, consensus)
-            node._conductor._errands.keep(work)
+            node._dispatcher._executor.spawn(work)
 
     async def _propose_unreadable(self, consensus: ConsensusDriver) -> None:
         if await consensus.propose(b"nobody can read this"):
@@ -85,14 +85,14 @@ class Liar:
         study = node._core.studies.latest
         assert study is not None
         with contextlib.suppress(OperatorError):  # it leads no more, and tries again when it does
-            await node._conductor.requests.ask(RemoveMember(victim))
-            await consensus.remove(victim)
+            await node._dispatcher.requests.submit(RemoveMember(victim))
+            await consensus.remove_member(victim)
             demand = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
-            forged = sign(demand, node._shells.credentials.identity, node._config.cluster.name)
+            forged = sign_request(demand, node._services.credentials.identity, node._config.cluster.name)
             if await consensus.propose(msgspec.msgpack.encode(forged)):
                 self._told()
 
-    def perform(self, leading: AggregatorHandler, action: LeadingAction) -> None:
+    def perform(self, leading: AggregatorHandler, action: CommonAggregatorAction) -> None:
         """Lead no round."""
         if self.lie == IDLE:
             self._told()
@@ -106,7 +106,7 @@ class Liar:
             self._other = None
             _send(driver, messages)
             return
-        deceived, informed, _ = sorted(raft.voters.voters.keys() - {driver._me})
+        deceived, informed, _ = sorted(raft.voters.voters.keys() - {driver._node})
         for peer, message in messages:
             if self._other is None and isinstance(message, AppendEntries):
                 self._other = next(filter(None, map(functools.partial(_another, raft.term), message.entries)), None)
@@ -120,8 +120,8 @@ class Liar:
                 _send(driver, [(peer, message)])
             elif peer == informed:
                 _send(driver, [(peer, message)])
-                assert raft._leadership is not None
-                if raft._leadership._followers[deceived].match >= self._other.index:
+                assert raft._leader_state is not None
+                if raft._leader_state._followers[deceived].match >= self._other.index:
                     self._lied_in = raft.term
                     self._told()
 
@@ -129,9 +129,9 @@ class Liar:
 def _another(term: Term, entry: Entry) -> Entry | None:
     """Return an entry as valid as this one, if it holds a model of this term."""
     with contextlib.suppress(RemoteError):
-        found = read_entry(entry.data) if (entry.kind, entry.term) == ("data", term) else None
+        found = decode_entry_payload(entry.data) if (entry.kind, entry.term) == ("data", term) else None
         if isinstance(found, GlobalModel):
-            return msgspec.structs.replace(entry, data=msgspec.msgpack.encode(found.stamped(1.0)))
+            return msgspec.structs.replace(entry, data=msgspec.msgpack.encode(found.with_timestamp(1.0)))
     return None
 
 
@@ -144,9 +144,9 @@ def _retold(raft: Raft, message: AppendEntries, other: Entry) -> AppendEntries:
 def _mark(raft: Raft, mark: LogPoint, other: Entry) -> LogPoint:
     if mark.index < other.index:
         return mark
-    before = raft.log.mark_at(other.index - 1)
+    before = raft.log.point_at(other.index - 1)
     assert before is not None
-    return functools.reduce(following, [other, *raft.log.entries(other.index + 1, mark.index)], before)
+    return functools.reduce(next_point, [other, *raft.log.entries(other.index + 1, mark.index)], before)
 
 
 def _commits(message: RaftMessage, index: Index) -> bool:
@@ -167,6 +167,6 @@ if __name__ == "__main__":
     with (
         patch.object(RunningNode, "_tick", _function(liar.tick)),
         patch.object(ConsensusDriver, "_send", _function(liar.send)),
-        patch.object(AggregatorHandler, "perform", _function(liar.perform)),
+        patch.object(AggregatorHandler, "execute", _function(liar.perform)),
     ):
         main()

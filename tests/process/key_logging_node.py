@@ -13,7 +13,7 @@ from appliance.cli.main import main
 from appliance.crypto.envelope.key_pool import RsaKeyPool
 
 _FILE = Path(sys.argv[-1]).with_name("keys.txt")
-_take = RsaKeyPool._take
+_take = RsaKeyPool._acquire
 
 
 def _spy(pool: RsaKeyPool, kind: bytes) -> RSAPrivateKey:
@@ -28,5 +28,5 @@ def _spy(pool: RsaKeyPool, kind: bytes) -> RSAPrivateKey:
 
 if __name__ == "__main__":
     _FILE.touch(0o600)  # under secure aggregation a follower may never take a key
-    with patch.object(RsaKeyPool, "_take", _spy):
+    with patch.object(RsaKeyPool, "_acquire", _spy):
         main()

@@ -90,7 +90,7 @@ def _sound_leader(cluster: Cluster) -> NodeProcess | None:
 def _check_model(node: NodeProcess) -> None:
     """The bytes' hash is in the lineage."""
     newest = max(model.version for model in node.api.lineage() if model.here)
-    assert digest(node.api.model(node.api.entry(newest))) == node.lineage()[newest].digest
+    assert digest(node.api.model(node.api.lineage_entry(newest))) == node.lineage()[newest].digest
     assert digest(node.api.get("/v1/model")) in [model.digest for model in node.lineage()]
 
 

@@ -82,7 +82,7 @@ class Trainer:
     def first_model(self) -> Digest:
         done = self.node.finished(self.node.assign(WorkOrder("first", 0, None, self.study)))
         assert done is not None
-        return self.node.models.put(self.node.updates.weights.need(done.digest, "the first model"))
+        return self.node.models.put(self.node.updates.weights.require(done.digest, "the first model"))
 
     def lay(self, round_: int, base: Digest) -> Assignment:
         """Ask for a round of the study."""
@@ -92,7 +92,7 @@ class Trainer:
         """Have the task train, and then judge what it has made."""
         assignment = self.lay(round_, base)
         done = self.node.finished(assignment)
-        until(lambda: assignment.quality, "the trained model is judged")
+        until(lambda: assignment.validation_metrics, "the trained model is judged")
         return done
 
     @contextlib.contextmanager
@@ -124,7 +124,7 @@ def test_whatever_a_task_does_costs_one_round_and_is_one_sentence(trainer: Train
         assert str(failed.value) == sentence
         assert trainer.train(number, base) is not None, f"after a task that {mood}"
         assert trainer.process.poll() is None, "the trainer itself goes on"
-    assert trainer.node.standing().missing is None
+    assert trainer.node.standing().absence is None
 
 
 def test_what_a_task_leaves_behind_ends_with_it(trainer: Trainer) -> None:
@@ -156,17 +156,17 @@ def test_sigterm_saves_the_training_and_leaves_no_process(trainer: Trainer) -> N
     base = trainer.first_model()
     trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=1, epochs=1_000_000))
     assignment = trainer.lay(1, base)
-    until(lambda: assignment.share > 0, "training is under way")
+    until(lambda: assignment.fraction_done > 0, "training is under way")
     [child] = trainer.children()
     assert trainer.process is not None
     trainer.process.send_signal(signal.SIGTERM)
     assert trainer.process.wait(20) == 0
     assert not Path(f"/proc/{child}").exists()
     assert (trainer.config.state / "trainer" / "checkpoint" / "checkpoint").exists()
-    share = assignment.share
+    share = assignment.fraction_done
     trainer.start()
     until(lambda: "goes on from its checkpoint" in trainer.said, "it goes on")
-    until(lambda: assignment.share > share, "it gets further")
+    until(lambda: assignment.fraction_done > share, "it gets further")
 
 
 def test_the_task_ends_with_a_trainer_that_is_killed(trainer: Trainer) -> None:

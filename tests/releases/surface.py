@@ -18,9 +18,9 @@ from aiohttp import web
 from msgspec import inspect as kinds
 
 import p2pfl_node
-from appliance.operator.admin_routes import acting
-from appliance.operator.metrics import exposition
-from appliance.operator.read_routes import monitoring, reading
+from appliance.operator.admin_routes import admin_routes
+from appliance.operator.metrics import render_metrics
+from appliance.operator.read_routes import monitoring_routes, read_routes
 from appliance.site.server import _Handlers
 
 ROOT = Path(__file__).parents[2]
@@ -30,11 +30,11 @@ GIVEN = {
     "study file": "appliance.common.study:Study",
     "options of tabular": "appliance.trainer.tabular.options:Options",
     "POST /v1/requests": "appliance.protocol.requests:Request",
-    "query of GET /v1/work": "appliance.site.server:_Wanted",
-    "POST /v1/work/*/progress": "appliance.site.server:_Progress",
-    "query of PUT /v1/work/*/update": "appliance.site.server:_Result",
-    "POST /v1/work/*/judged": "appliance.site.work:Quality",
-    "query of POST /v1/work/*/failure": "appliance.site.server:_Failure",
+    "query of GET /v1/work": "appliance.site.server:_WorkQuery",
+    "POST /v1/work/*/progress": "appliance.site.server:_ProgressReport",
+    "query of PUT /v1/work/*/update": "appliance.site.server:_UpdateQuery",
+    "POST /v1/work/*/judged": "appliance.site.work:ValidationMetrics",
+    "query of POST /v1/work/*/failure": "appliance.site.server:_FailureQuery",
     "PUT /v1/studies/*/gain": "appliance.common.model_metadata:Gain",
 }
 """What users write."""
@@ -43,12 +43,12 @@ ANSWERS = {
     "GET /v1/studies []": "appliance.operator.views:StudyDetails",
     "GET /v1/lineage []": "appliance.operator.views:LineageEntry",
     "GET /v1/members": "appliance.operator.views:MembersView",
-    "GET /v1/elections []": "appliance.node.monitoring.history:Election",
+    "GET /v1/elections []": "appliance.node.monitoring.history:RoleChange",
     "GET /v1/history []": "appliance.operator.views:EventView",
     "POST /v1/reload": "appliance.operator.views:ReloadedView",
     "GET /v1/work": "appliance.site.work:WorkOrder",
     "GET /v1/spare-time": "appliance.site.work:IdlePolicy",
-    "POST /v1/work/*/progress": "appliance.site.server:Answer",
+    "POST /v1/work/*/progress": "appliance.site.server:ProgressResponse",
 }
 ROWS = {
     "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
@@ -73,9 +73,9 @@ FORMATS = {
     "entry: model": "appliance.common.model_metadata:GlobalModel",
     "entry: locked sum": "appliance.common.model_metadata:MaskedSum",
     "entry: members": "appliance.raft.membership:Membership",
-    "evidence": "appliance.evidence.store:_Kept",
+    "evidence": "appliance.evidence.store:_Frame",
     "judgements": "appliance.storage.evaluations:LocalEvaluation",
-    "locks": "appliance.exchange.secagg.share_store:_Kept",
+    "locks": "appliance.exchange.secagg.share_store:_StoredState",
     "update": "appliance.storage.models:_Record",
     "residual": "appliance.storage.models:Residual",
     "trainer/checkpoint": "appliance.trainer.checkpoint:CheckpointHeader",
@@ -220,9 +220,9 @@ def routes() -> dict[str, list[str]]:
     """Return the routes that aiohttp has for each listener, without the console's own files."""
     nothing: Any = None
     served = {
-        "operator socket": [*reading(nothing, Path()), *acting(nothing)],
-        "operator port": reading(nothing, Path()),
-        "operator.metrics": monitoring(nothing, Path()),
+        "operator socket": [*read_routes(nothing, Path()), *admin_routes(nothing)],
+        "operator port": read_routes(nothing, Path()),
+        "operator.metrics": monitoring_routes(nothing, Path()),
         "site socket": _Handlers(nothing, nothing, nothing, 0).routes,
     }
     told = {}
@@ -250,7 +250,7 @@ def metrics() -> dict[str, list[str]]:
             return made["GET /v1/members"]
 
     node: Any = Node()
-    text = exposition(node, Path("/")).decode()
+    text = render_metrics(node, Path("/")).decode()
     told: dict[str, set[str]] = {name: set() for name in re.findall(r"^# TYPE (p2pfl_\w+)", text, re.MULTILINE)}
     for name, labels in re.findall(r"^(p2pfl_\w+)\{(.*)\}", text, re.MULTILINE):
         told.setdefault(name, set()).update(re.findall(r"(\w+)=", labels))
@@ -342,7 +342,7 @@ def files() -> dict[str, list[str]]:
         "alerts": lines(r"alert: (\w+)", "packaging/monitoring/*.rules.yml"),
         "environment": lines(r"\b(P2PFL_[A-Z]+)\b", "appliance/**/*.py", "packaging/rpm/p2pfl-trainer"),
         "built-in tasks": sorted(_found("appliance.trainer.task_code:BUILT_IN")),
-        "entry points": [_found("appliance.trainer.task_code:GROUP")],
+        "entry points": [_found("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
         "problems": lines(r'ProblemView\(\s*f?"([a-z-]+)', "appliance/operator/*.py"),
     }

@@ -17,7 +17,7 @@ from appliance.common.study import Study
 from appliance.config.config import load
 from appliance.evidence import store
 from appliance.exchange.secagg import share_store
-from appliance.protocol.log_entries import read_entry
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import CommittedChange, SignedRequest
 from appliance.raft import messages as consensus
 from appliance.raft.snapshot import decode_snapshot, encode_snapshot
@@ -56,7 +56,7 @@ def states(stored: Path) -> list[Path]:
 def payloads(file: Path) -> Iterator[bytes]:
     content, position = file.read_bytes(), 0
     while position < len(content):
-        payload, position = wal.parse(content, position)
+        payload, position = wal.decode_frame(content, position)
         assert payload is not None
         yield payload
 
@@ -79,7 +79,7 @@ def _is_part(stored: object, written: object) -> bool:
 def entries(state: Path) -> Iterator[consensus.Entry]:
     """Yield what a log has."""
     for payload in payloads(state / "consensus/log"):
-        yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._Appended))
+        yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._EntryRecord))
 
 
 def test_consensus(stored: Path, release: str) -> None:
@@ -100,7 +100,7 @@ def test_entries(stored: Path, release: str) -> None:
         for entry in entries(state):
             assert msgspec.msgpack.encode(entry) in content, "nodes sign its hash"
             if entry.kind == "data":
-                found = read_entry(entry.data)
+                found = decode_entry_payload(entry.data)
                 assert is_again(entry.data, msgspec.msgpack.encode(found), release)
                 kinds.add(type(found))
     assert {GlobalModel, CommittedChange if release in UNSIGNED else SignedRequest} <= kinds
@@ -170,4 +170,4 @@ def test_tasks_have_their_fingerprints_and_code_its_digest(stored: Path, tmp_pat
     node = load(stored / "clean/node0/node.toml")
     for state in studies(stored, "clean").values():
         task = task_loader.load(state.study.task, node.data[state.study.task.data], tmp_path, node.studies.code)
-        assert Trainer(state.study.training, task).fingerprint == state.first.task
+        assert Trainer(state.study.training, task).fingerprint == state.initial.task

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 
 import pytest
 
-from appliance.protocol.versioning import NEW, PROTOCOL
+from appliance.protocol.versioning import FEATURE_VERSIONS, PROTOCOL_VERSION
 from tests.releases.surface import surface
 from tests.releases.test_surface import RELEASES, Surface
 
@@ -58,13 +58,17 @@ def today() -> Surface:
 
 
 def test_each_release_has_a_number_of_its_own() -> None:
-    assert len({release.stem for release in RELEASES} - ALONE) + 1 == PROTOCOL, "raise PROTOCOL after each release"
+    assert len({release.stem for release in RELEASES} - ALONE) + 1 == PROTOCOL_VERSION, (
+        "raise PROTOCOL after each release"
+    )
 
 
 def test_all_that_is_new_is_declared(today: Surface) -> None:
     for release in RELEASES:
         if release.stem not in ALONE:
-            assert not undeclared(json.loads(release.read_text()), today, NEW), f"{release.stem} can't read this"
+            assert not undeclared(json.loads(release.read_text()), today, FEATURE_VERSIONS), (
+                f"{release.stem} can't read this"
+            )
 
 
 @pytest.mark.parametrize(

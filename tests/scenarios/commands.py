@@ -11,7 +11,7 @@ from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import Metrics, RoundKind
 from appliance.common.settings import Delivery, Rounds
 from appliance.exchange.sealed import actions as sealed
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
     ModelProposal,
@@ -93,7 +93,7 @@ def _lead(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
     agenda = stage.agenda(head)
     if said[3] is None:
         node.stored.add(stage.digest("m0") if head is None else head.digest)
-    return node.aggregator.lead(node.term, agenda, stage.now)
+    return node.aggregator.start(node.term, agenda, stage.now)
 
 
 @command(r"leads no more")
@@ -104,19 +104,19 @@ def _stop(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
 @command(r"its key (k\w+)(?: of term (\d+))? is made")
 def _key_made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     term = int(said[2] or node.term)
-    return node.aggregator.key_ready(term, stage.key_id(said[1]), b"k" * 300, stage.now)
+    return node.aggregator.on_key_ready(term, stage.key_id(said[1]), b"k" * 300, stage.now)
 
 
 @command(r"live peers are (nobody|node.*)")
 def _live(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     live = frozenset[str]() if said[1] == "nobody" else frozenset(said[1].split())
-    return node.aggregator.live_changed(live, stage.now)
+    return node.aggregator.on_live_peers_changed(live, stage.now)
 
 
 @command(r"opens (u\w+)(?: with (\w+))? for round (\d+) on (m\w+)(?:, which (.*))?")
 def _opens_update(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     token = stage.token(said[2] or f"token of {said[1]}")
-    update = OpenedUpdate(
+    update = UpdateDecrypted(
         stage.handle(said[1]),
         stage.update_id(said[1]),
         token,
@@ -125,7 +125,7 @@ def _opens_update(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[act
         SAMPLES,
         said[5] or "",
     )
-    return node.aggregator.take(update, stage.now)
+    return node.aggregator.on_collector_event(update, stage.now)
 
 
 @command(r"has made (m\w+)(?: in term (\d+))?(?:, and its base has accuracy ([\d.]+))?")
@@ -133,7 +133,7 @@ def _made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
     term = int(said[2] or node.term)
     judged = None if said[3] is None else Metrics(float(said[3]), 0.2, 1000)
     node.stored.add(stage.digest(said[1]))
-    return node.aggregator.aggregated(
+    return node.aggregator.on_aggregated(
         term, round_of(said[1]), AggregationResult(stage.digest(said[1]), judged), stage.now
     )
 
@@ -141,7 +141,7 @@ def _made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
 @command(r"has judged (m\w+): accuracy ([\d.]+)")
 def _judged(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     made = AggregationResult(stage.digest(said[1]), Metrics(float(said[2]), 0.2, 1000))
-    return node.aggregator.aggregated(node.term, round_of(said[1]) + 1, made, stage.now)
+    return node.aggregator.on_aggregated(node.term, round_of(said[1]) + 1, made, stage.now)
 
 
 @command(r"turns to the study (\w+), which begins with (m\w+)")
@@ -163,52 +163,54 @@ def _roll_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[action
 def _brought_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     term = int(said[3] or node.term)
     node.stored.add(stage.digest(said[1]))
-    return node.aggregator.aggregated(term, int(said[2]), AggregationResult(stage.digest(said[1])), stage.now)
+    return node.aggregator.on_aggregated(term, int(said[2]), AggregationResult(stage.digest(said[1])), stage.now)
 
 
 @command(r"can't aggregate round (\d+): (.*)")
 def _failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.aggregation_failed(node.term, int(said[1]), said[2], stage.now)
+    return node.aggregator.on_aggregation_failed(node.term, int(said[1]), said[2], stage.now)
 
 
 @command(r"hears that (\w+) stored (m\w+)(?: of round (\d+))?(?: in term (\d+))?")
 def _peer_stored(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     answer = ModelStoredAck(int(said[4] or node.term), int(said[3] or round_of(said[2])), stage.digest(said[2]))
-    return node.aggregator.told(said[1], answer, stage.now)
+    return node.aggregator.on_member_message(said[1], answer, stage.now)
 
 
 @command(r"its token key of round (\d+) is made")
 def _begun(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.take(
-        sealed.TokenKeyMade(stage.token_key(f"t{said[1]}")), stage.now, of=(node.term, int(said[1]))
+    return node.aggregator.on_collector_event(
+        sealed.TokenKeyCreated(stage.token_key(f"t{said[1]}")), stage.now, for_round=(node.term, int(said[1]))
     )
 
 
 @command(r"hears that (node\d) wants its token of round (\d+)")
 def _token_wanted(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    if said[1] not in node.aggregator.electorate.members:
+    if said[1] not in node.aggregator.membership.members:
         return []
-    return node.aggregator.take(sealed.TokenRequested(said[1], bytes(256)), stage.now, of=(node.term, int(said[2])))
+    return node.aggregator.on_collector_event(
+        sealed.TokenRequested(said[1], bytes(256)), stage.now, for_round=(node.term, int(said[2]))
+    )
 
 
 @command(r"gets its token of round (\d+)")
 def _token(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.take(sealed.TokenReceived(stage.token_key(f"t{said[1]}")), stage.now)
+    return node.participant.on_submitter_event(sealed.TokenReceived(stage.token_key(f"t{said[1]}")), stage.now)
 
 
 @command(r"its proposal is refused")
 def _proposal_refused(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.proposal_refused(stage.now)
+    return node.aggregator.on_proposal_rejected(stage.now)
 
 
 @command(r"is to hand over")
 def _hand_over(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.hand_over(stage.now)
+    return node.aggregator.begin_leadership_transfer(stage.now)
 
 
 @command(r"has nobody to hand over to")
 def _declined(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.hand_over_declined(stage.now)
+    return node.aggregator.on_transfer_declined(stage.now)
 
 
 # --- what both are told ----------------------------------------------------------------------------------------------
@@ -218,7 +220,7 @@ def _declined(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions
 def _stored(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     digest = stage.digest(said[1])
     node.stored.add(digest)
-    return [*node.aggregator.model_stored(digest, stage.now), *node.participant.model_stored(digest, stage.now)]
+    return [*node.aggregator.on_model_stored(digest, stage.now), *node.participant.on_model_stored(digest, stage.now)]
 
 
 @command(r"(m\w+) is committed(, the last one of its study|, and nobody knows the columns yet)?")
@@ -252,20 +254,20 @@ def _starts(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.A
     node.participant = stage.participant(kept, node.stored)
     if said[1] == "no model":
         return []
-    return node.participant.committed(stage.model(said[1]), stage.now)
+    return node.participant.on_model_committed(stage.model(said[1]), stage.now)
 
 
 @command(r"follows (node\d|nobody)(?: in term (\d+))?")
 def _follows(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     node.leader, node.term = said[1], int(said[2] or node.term)
-    return node.participant.leader_changed(stage.now)
+    return node.participant.on_leader_changed(stage.now)
 
 
 @command(r"hears the key (k\w+)")
 def _hears_key(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     node.key = said[1]
     announcement = LeaderKeyAnnouncement("scenario", node.leader, node.term, stage.key_id(said[1]), b"k" * 300)
-    return node.participant.announced(announcement, stage.now)
+    return node.participant.on_key_announcement(announcement, stage.now)
 
 
 @command(
@@ -289,75 +291,75 @@ def _hears_opening(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[ac
         sealed=SealingParameters(stage.token_key(f"t{said[1]}"), said[7] is None, encoding_of(said[6])),
         kind=next(kind for kind, words in WITHOUT_TRAINING.items() if words == (said[8] or "")),
     )
-    return node.participant.opened(opening, stage.now)
+    return node.participant.on_round_announcement(opening, stage.now)
 
 
 @command(r"is asked to store (m\w+)(?: for round (\d+))?(, with its body)?")
 def _proposed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     round_ = int(said[2] or round_of(said[1]))
     proposed = ModelProposal("scenario", node.leader, node.term, round_, round_, stage.digest(said[1]))
-    return node.participant.proposed(proposed, stage.now, with_body=said[3] is not None)
+    return node.participant.on_proposal(proposed, stage.now, with_body=said[3] is not None)
 
 
 @command(r"can't open the body of (m\w+)")
 def _unreadable(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.proposed_unreadable(stage.digest(said[1]), stage.now)
+    return node.participant.on_proposal_unreadable(stage.digest(said[1]), stage.now)
 
 
 @command(r"finds (m\w+) damaged")
 def _damaged(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     digests = frozenset({stage.digest(said[1])})
     node.stored -= digests
-    node.aggregator.models_dropped(digests)
+    node.aggregator.on_models_dropped(digests)
     return []
 
 
 @command(r"has trained (u\w+) for round (\d+) on (m\w+)")
 def _trained(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.trained(stage.kept(said[1], said[2], said[3]), stage.now)
+    return node.participant.on_trained(stage.kept(said[1], said[2], said[3]), stage.now)
 
 
 @command(r"can't train: (.*)")
 def _training_failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.training_failed(said[1], "task", stage.now)
+    return node.participant.on_training_failed(said[1], "task", stage.now)
 
 
 @command(r"hears that (node\d) (can|can't) take part in round (\d+)(?:, term (\d+))?(?: \((\w+)\))?")
 def _participation(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     absence = None if said[2] == "can" else cast(Absence, said[5] or "task")
     message = Participation(int(said[4] or node.term), int(said[3]), absence)
-    return node.aggregator.told(said[1], message, stage.now)
+    return node.aggregator.on_member_message(said[1], message, stage.now)
 
 
 @command(r"hears that (node\d) has finished round (\d+)")
 def _finished(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.aggregator.told(said[1], UpdateReady(node.term, int(said[2])), stage.now)
+    return node.aggregator.on_member_message(said[1], UpdateReady(node.term, int(said[2])), stage.now)
 
 
 @command(r"can't store a model")
 def _storing_failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.storing_failed("storage", stage.now)
+    return node.participant.on_store_failed("storage", stage.now)
 
 
 @command(r"is outside its training hours, until (\d\d:\d\d), in (\d+) s")
 def _closed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.hours_changed(
+    return node.participant.on_hours_changed(
         OutsideTrainingHours(said[1], Monotonic(stage.now + float(said[2]))), stage.now
     )
 
 
 @command(r"is within its training hours")
 def _open(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.hours_changed(None, stage.now)
+    return node.participant.on_hours_changed(None, stage.now)
 
 
 @command(r"has stopped training")
 def _training_stopped(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
-    return node.participant.training_stopped(stage.now)
+    return node.participant.on_training_stopped(stage.now)
 
 
 @command(r"gets a receipt for (u\w+)(?: under (k\w+))?(?:: refused, (.*))?")
 def _receipt(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     update_id, key_id = stage.update_id(said[1]), stage.key_id(said[2] or node.key)
     came = sealed.ReceiptReceived(update_id, key_id, accepted=said[3] is None, reason=said[3] or "")
-    return node.participant.take(came, stage.now)
+    return node.participant.on_submitter_event(came, stage.now)

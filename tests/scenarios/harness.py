@@ -13,11 +13,11 @@ from typing import get_args
 
 import msgspec
 
-from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, digest_of, short
+from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, compute_digest, short_digest
 from appliance.common.model_metadata import Encoding, GlobalModel, RoundKind
 from appliance.common.settings import Delivery, Privacy, Rounds
-from appliance.common.study import FirstModel, Study
-from appliance.exchange.factory import gathering_for, givings
+from appliance.common.study import InitialModel, Study
+from appliance.exchange.factory import create_collector, create_submitters
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import ModelStoredAck
 from appliance.rounds import actions as do
@@ -80,19 +80,21 @@ class Stage:
 
     def _answers(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Have the live peers say something about the open round that tells the leader nothing else."""
-        live, current = aggregator.electorate.live_peers, aggregator._current
+        live, current = aggregator.membership.live_peers, aggregator._current
         if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
             for peer in sorted(live):
-                yield from aggregator.told(peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now)
+                yield from aggregator.on_member_message(
+                    peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now
+                )
 
     def _make_room(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Turn to the study that waits if the present one can't go on."""
-        if self.next_study and aggregator.agenda and aggregator.stuck(self.now):
+        if self.next_study and aggregator.plan and aggregator.stall_reason(self.now):
             name, self.next_study = self.next_study, None
-            yield from self.turn(aggregator, name, None, f"m{aggregator.agenda.round}{name}")
+            yield from self.turn(aggregator, name, None, f"m{aggregator.plan.round}{name}")
 
     def status(self, node: Node) -> Lines:
-        both = (("aggregator", node.aggregator.waiting), ("participant", node.participant.waiting))
+        both = (("aggregator", node.aggregator.wait_reason), ("participant", node.participant.wait_reason))
         return [f"{node.name} {who}: {self._named(tell_wait(wait, self.now))}" for who, wait in both]
 
     def told(self, node: Node, actions: Iterable[do.Action]) -> Lines:
@@ -109,19 +111,19 @@ class Stage:
         if self.tokens_are_slow:
             return None
         if isinstance(action, sealed.StartCollecting):
-            round_ = action.agenda.round
-            return node.aggregator.take(
-                sealed.TokenKeyMade(self.token_key(f"t{round_}")), self.now, of=(action.term, round_)
+            round_ = action.plan.round
+            return node.aggregator.on_collector_event(
+                sealed.TokenKeyCreated(self.token_key(f"t{round_}")), self.now, for_round=(action.term, round_)
             )
         if isinstance(action, sealed.RequestToken):
-            return node.participant.take(sealed.TokenReceived(action.token_key), self.now)
+            return node.participant.on_submitter_event(sealed.TokenReceived(action.token_key), self.now)
         return None
 
     def _named(self, text: str) -> str:
         """Put the script's names where a sentence for people shows the beginning of a digest."""
         for digest, name in self.names.items():
             if isinstance(digest, str):
-                text = text.replace(short(digest), name)
+                text = text.replace(short_digest(digest), name)
         return text
 
     # --- names -------------------------------------------------------------------------------------------------------
@@ -137,29 +139,31 @@ class Stage:
                 stored,
                 transfer=self.transfer,
                 key_rounds=self.key_rounds,
-                way_back=self._way_back,
-                gather=gathering_for,
+                rollback_for_metrics=self._way_back,
+                collector_factory=create_collector,
             )
             self.nodes[name] = Node(name, aggregator, self.participant(None, stored), stored)
         return self.nodes[name]
 
     def participant(self, kept: FinishedUpdate | None, stored: set[Digest]) -> Participant:
         """Return a participant that begins with what is on its disk."""
-        participant = Participant(kept, stored, self.now, transfer=self.transfer, givings=givings(self.transfer))
-        participant.learn(self.study)
+        participant = Participant(
+            kept, stored, self.now, transfer=self.transfer, submitters=create_submitters(self.transfer)
+        )
+        participant.set_study(self.study)
         return participant
 
     def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
         """Return what follows a model."""
         round_ = 0 if head is None else head.round + 1
-        return RoundPlan(self.study, FirstModel(self.digest("m0")), head, round_, kind)
+        return RoundPlan(self.study, InitialModel(self.digest("m0")), head, round_, kind)
 
     def turn(self, aggregator: Aggregator, study: StudyName, head: str | None, first: str) -> Iterable[do.Action]:
         """Have a leader turn to another study; the round to come is that of ``first``."""
         self.study = msgspec.structs.replace(self.study, name=study)
         newest = None if head is None else self.model(head)
-        agenda = RoundPlan(self.study, FirstModel(self.digest(first)), newest, round_of(first))
-        return aggregator.turn_to(agenda, self.now)
+        agenda = RoundPlan(self.study, InitialModel(self.digest(first)), newest, round_of(first))
+        return aggregator.switch_study(agenda, self.now)
 
     def _way_back(self, head: EvaluatedModel) -> RollbackTarget | None:
         if self.best is None or self.best[1] - head.metrics.accuracy <= self.most_drop:
@@ -168,14 +172,17 @@ class Stage:
 
     def committed(self, node: Node, model: GlobalModel, agenda: RoundPlan | None) -> Iterable[do.Action]:
         """Have a node hear that consensus committed a model, and what comes next."""
-        return [*node.aggregator.committed(model, agenda, self.now), *node.participant.committed(model, self.now)]
+        return [
+            *node.aggregator.on_model_committed(model, agenda, self.now),
+            *node.participant.on_model_committed(model, self.now),
+        ]
 
     def _name(self, value: object) -> str:
         return self.names[value]
 
     def digest(self, name: str) -> Digest:
         """Return the digest that a model's name stands for."""
-        digest = digest_of(name.encode())
+        digest = compute_digest(name.encode())
         self.names[digest] = name
         return digest
 

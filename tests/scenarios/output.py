@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from appliance.common.absence import listed, roll_call
+from appliance.common.absence import format_names, format_participation
 from appliance.common.model_metadata import Encoding, RoundKind
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import (
@@ -29,18 +29,18 @@ WITHOUT_TRAINING: dict[RoundKind, str] = {
 def tell(action: actions.Action, name: NameOf) -> str:
     """Return an action as a sentence without its subject."""
     match action:
-        case actions.MakeLeaderKey(term):
+        case actions.GenerateLeaderKey(term):
             return f"makes a key pair for term {term}"
         case actions.BroadcastStatement(statement, to, with_body):
             whom = "all" if to is None else " ".join(sorted(to))
             return f"tells {whom}: {_statement(statement, name)}{', with its body' if with_body else ''}"
-        case actions.ObtainModel(digest, peer):
+        case actions.FetchModelFromPeer(digest, peer):
             return f"asks {peer} for {name(digest)}"
         case sealed.StartCollecting(_, agenda):
             return f"begins an empty sum for round {agenda.round}"
         case sealed.SignToken(member, _):
             return f"signs the token of {member}"
-        case sealed.CountUpdate(handle):
+        case sealed.AddUpdate(handle):
             return f"counts {name(handle)}"
         case sealed.SendReceipt(handle, accepted, reason):
             return f"accepts {name(handle)}" if accepted else f"refuses {name(handle)}: {reason}"
@@ -53,7 +53,7 @@ def tell(action: actions.Action, name: NameOf) -> str:
                 accuracy = "none" if model.judged is None else f"{model.judged.accuracy:g}"
                 return f"proposes the tally of {name(model.digest)}, round {model.round}: accuracy {accuracy}"
             base = "nothing" if model.base is None else name(model.base)
-            how = f"{roll_call(model.members, model.updates, model.absent)}, {model.samples} samples"
+            how = f"{format_participation(model.members, model.updates, model.absent)}, {model.samples} samples"
             if model.version == 0:
                 how = "the first of its study"
             elif model.rolled_back_to is not None:
@@ -63,11 +63,11 @@ def tell(action: actions.Action, name: NameOf) -> str:
                 f"{base}: {how})"
             )
         case actions.ProposeSum(locked):
-            who = roll_call(locked.voters, len(locked.members), locked.absent)
+            who = format_participation(locked.voters, len(locked.members), locked.absent)
             return (
                 f"proposes the locked sum {name(locked.digest)} (round {locked.round}, on {name(locked.base)}: {who})"
             )
-        case actions.HandOver():
+        case actions.ReleaseLeadership():
             return "hands over"
         case actions.LogMessage(level, text):
             return f"logs {level}: {text}"
@@ -79,7 +79,7 @@ def _tell_participant(action: actions.Action, name: NameOf) -> str:
     match action:
         case actions.FetchModel(digest):
             return f"asks the leader for {name(digest)}"
-        case actions.StoreProposed(digest):
+        case actions.StoreProposal(digest):
             return f"opens the body of {name(digest)}"
         case actions.SendToLeader(to, ModelStoredAck() as answer):
             return f"tells {to}: {name(answer.digest)} of round {answer.round} is stored, term {answer.term}"
@@ -101,7 +101,7 @@ def _tell_participant(action: actions.Action, name: NameOf) -> str:
             return "pauses training"
         case sealed.RequestToken(leader, _, round_, token_key):
             return f"asks {leader} for its token of round {round_} with {name(token_key)}"
-        case sealed.Deliver(update_id, _, encoding, _):
+        case sealed.SendUpdate(update_id, _, encoding, _):
             return f"delivers {name(update_id)}{_in(encoding)}"
         case actions.DiscardUpdate(update_id, _):
             return f"forgets {name(update_id)}"
@@ -123,8 +123,8 @@ def _statement(statement: LeaderStatement, name: NameOf) -> str:
         )
     if isinstance(statement, Cohort):
         others = set(statement.holders) - set(statement.members)
-        held = f", and {listed(others)} {'holds' if len(others) == 1 else 'hold'} shares" if others else ""
-        return f"mask your updates of round {statement.round}, {listed(statement.members)}{held}"
+        held = f", and {format_names(others)} {'holds' if len(others) == 1 else 'hold'} shares" if others else ""
+        return f"mask your updates of round {statement.round}, {format_names(statement.members)}{held}"
     what = "locked sum" if statement.kind == "sum" else "proposed model"
     return f"store {name(statement.digest)}, {what} of round {statement.round}"
 

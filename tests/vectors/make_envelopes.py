@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from appliance.crypto.envelope import seal
 from appliance.crypto.envelope.header import KEM_BYTES, EnvelopeKind, Header
 from appliance.crypto.envelope.keys import PrivateKey, RecipientKey, round_key_id, unwrap, wrap
-from appliance.crypto.envelope.stream import CHUNK, TAG
+from appliance.crypto.envelope.stream import CHUNK_BYTES, TAG_BYTES
 
 FOLDER = Path(__file__).parent
 ROUND_KEY = bytes(range(32))
@@ -93,7 +93,7 @@ def _suite(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]
     private = recipient(hybrid=hybrid)
     suite = "rsa+mlkem768" if hybrid else "rsa"
     good = _sealed(private.recipient, private, PAYLOAD)
-    head = len(good) - len(PAYLOAD) - TAG
+    head = len(good) - len(PAYLOAD) - TAG_BYTES
     other = recipient(hybrid=not hybrid)
     golden = [
         (f"{suite}, to the leader", PAYLOAD, good),
@@ -141,7 +141,7 @@ def _proposed_models() -> tuple[list[dict[str, str]], list[dict[str, str]]]:
     refused = [
         ("cut in the chunk", UNTRUE, good[:-1]),
         ("another's header", UNTRUE, third[:72] + good[72:]),
-        ("another's tag, with the same salt and so the same nonce", UNTRUE, good[:-TAG] + twin[-TAG:]),
+        ("another's tag, with the same salt and so the same nonce", UNTRUE, good[:-TAG_BYTES] + twin[-TAG_BYTES:]),
         ("another's chunk", UNTRUE, good[:72] + third[72:]),
         ("sealed to a key", "envelope: is sealed under another key", to_key),
         ("of another round key", "envelope: is sealed under another key", _flip(good, 24)),
@@ -159,7 +159,7 @@ def _proposed_models() -> tuple[list[dict[str, str]], list[dict[str, str]]]:
 
 def main() -> None:
     """Write the file."""
-    assert len(PAYLOAD) < CHUNK
+    assert len(PAYLOAD) < CHUNK_BYTES
     suites = (False, True)
     parts = [*(_suite(hybrid=one) for one in suites), *(_answers(hybrid=one) for one in suites), _proposed_models()]
     content = {

@@ -7,7 +7,7 @@ import msgspec
 
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
 from appliance.common.settings import TaskSettings
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -39,8 +39,8 @@ from appliance.protocol.messages import (
     ToParticipant,
     Update,
     UpdateReady,
-    UpgradeSigned,
-    UpgradeWanted,
+    UpgradeReply,
+    UpgradeRequest,
 )
 from appliance.protocol.requests import (
     AddMember,
@@ -78,7 +78,7 @@ NAMES = ("node0", "node1", "node2")
 
 START = StartStudy(
     Study("loans", task=TaskSettings("tabular", "loans", options={"label": "repaid"})),
-    FirstModel(DIGEST, "tabular 1", 2, 14, metrics=("error in euros",)),
+    InitialModel(DIGEST, "tabular 1", 2, 14, metrics=("error in euros",)),
 )
 REQUESTS: tuple[Request, ...] = (
     START,
@@ -117,8 +117,8 @@ MESSAGES: dict[str, list[Message]] = {
         ResignRequest(term=3),
         *(ForwardedRequest(ID, request) for request in (*REQUESTS, DEMANDED)),
         ForwardedReply(ID, "there is no study loans"),
-        UpgradeWanted(term=3, protocol=2),
-        UpgradeSigned(term=3, signed=DEMANDED),
+        UpgradeRequest(term=3, protocol=2),
+        UpgradeReply(term=3, signed=DEMANDED),
         SnapshotRequest(term=3),
         SnapshotReply(term=3, snapshot=b"snapshot"),
         RelayedEnvelope(memoryview(b"envelope")),

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Consensus, Privacy, Rounds
-from appliance.protocol.log_entries import read_entry
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import (
     AddMember,
     AuthorizeRollback,
@@ -35,11 +35,11 @@ from appliance.protocol.requests import (
     RollBack,
     SetStudyState,
     SignedRequest,
-    read_demand,
+    decode_site_request,
 )
-from appliance.raft.membership import Membership, encode_membership, membership_of
+from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import Entry
-from appliance.rounds.aggregator import ASKED_FOR
+from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from tests.virtual.chaos import _memory
 from tests.virtual.cluster import running
 from tests.virtual.forgery import change_field
@@ -72,7 +72,7 @@ def unprotected(exchange):
 
 def content(entry):
     if entry.kind in ("data", "members"):
-        return read_entry(entry.data) if entry.kind == "data" else membership_of(entry)
+        return decode_entry_payload(entry.data) if entry.kind == "data" else decode_membership(entry)
     return None
 
 
@@ -96,12 +96,12 @@ class Adversary:
     def __init__(self, cluster, leader, random):
         self.cluster, self.name, self.random = cluster, leader, random
         self.node = cluster[leader]
-        self.driver = self.node._shells.consensus
+        self.driver = self.node._services.consensus
         self.raft = self.driver._raft
         self.raft._validate = lambda _: None
         # An address that it has forged would end its own node, while the others reject the message.
-        vars(self.driver)["_take_members"] = _ignoring_remote_errors(self.driver._take_members)
-        self.leadership = self.raft._leadership
+        vars(self.driver)["_take_members"] = _ignoring_remote_errors(self.driver._update_members)
+        self.leadership = self.raft._leader_state
         self._append = self.leadership.append
         self.forged = None
 
@@ -112,7 +112,7 @@ class Adversary:
     async def propose(self, kind, data):
         def action(_now):
             self.forge(kind, data)
-            self.leadership._sign_own()
+            self.leadership._cast_own_prepare()
 
         await self.driver._ask(action)
 
@@ -141,7 +141,7 @@ class Adversary:
 
     def reorder(self, kind):
         def tamper(value):
-            change = read_demand(value).change if isinstance(value, SignedRequest) else None
+            change = decode_site_request(value).change if isinstance(value, SignedRequest) else None
             if not isinstance(change, kind):
                 return None
             members = self.raft.log.membership
@@ -168,7 +168,10 @@ class Adversary:
         return replace(GlobalModel(*what, head.members, 0, 0, 0.0, **same), **changes)
 
     def rollback(self, version, request):
-        digest, because = self.node._core.lineage.at(version).digest, ASKED_FOR if request else "it got worse"
+        digest, because = (
+            self.node._core.lineage.at(version).digest,
+            OPERATOR_ROLLBACK_REASON if request else "it got worse",
+        )
         return self.next_model(digest=digest, rolled_back_to=version, request=request, because=because)
 
     def unrequested(self, what):
@@ -178,7 +181,7 @@ class Adversary:
             return "no-op", encode_membership(Membership({self.name: members.place(self.name)}, {}, True))
         made = {
             "demote": lambda: members.without(other).with_learner(other, members.place(other)),
-            "voter": lambda: members.with_learner("node9", ELSEWHERE).promoted("node9"),
+            "voter": lambda: members.with_learner("node9", ELSEWHERE).with_promoted("node9"),
             "learner": lambda: members.with_learner("node9", ELSEWHERE),
             "remove": lambda: members.without(other),
             "move": lambda: replace(members, voters={**members.voters, other: ELSEWHERE}),
@@ -229,7 +232,7 @@ async def _play(seed, folder):
             begin(cluster, "request", ask(cluster, other, request))
         await cluster.until(lambda: adversary.forged, within_s=30)
         forged = adversary.forged
-        logs = [node._shells.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
+        logs = [node._services.consensus._raft.log for each, node in cluster.up.items() if each not in (leader, other)]
         await cluster.until(lambda: all(log.commit >= forged.index for log in logs), within_s=60)
         label = f"{kind.__name__}.{name}" if how.startswith("change") else ""
         if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):

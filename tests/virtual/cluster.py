@@ -22,9 +22,9 @@ from appliance.common.settings import Rounds, TaskSettings
 from appliance.common.study import Study
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
-from appliance.consensus.driver import COMPACT_AFTER
+from appliance.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES
 from appliance.node.environment import Environment
-from appliance.node.full_disk import run_while_space_lasts
+from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.node import RunningNode
 from appliance.node.wiring import running_node
 from appliance.systemd.notify import Notifier
@@ -81,7 +81,7 @@ class Cluster:
         *,
         seed: int = 0,
         training_s: Callable[[Random, NodeName], float] = quick_training_s,
-        compact_after: int = COMPACT_AFTER,
+        compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         **plan: Any,
     ) -> None:
         """Make the nodes' folders.
@@ -198,7 +198,7 @@ class Cluster:
             )
             async with running_node(life.config, outside, lambda: self.configs[life.name]) as node:
                 life.node = node
-                node._shells.consensus._compact_after = self.compact_after  # type: ignore[attr-defined]
+                node._services.consensus._compact_after = self.compact_after  # type: ignore[attr-defined]
                 self.witness.watch(life.name, node, life.random)
                 self.invariants.watch(life.name, node)
                 self.invariants.effects.watch(life, node)
@@ -217,10 +217,10 @@ class Cluster:
         # So that no two nodes ever do something at the same instant: their order would be a matter of chance.
         await asyncio.sleep(life.random.uniform(0, START_S))
         try:
-            await run_while_space_lasts(
+            await run_with_full_disk_retry(
                 run,
                 state=life.config.state,
-                tell=lambda _: None,
+                set_unavailable=lambda _: None,
                 stop=life.stop,
                 notifier=notifier,
             )
@@ -254,7 +254,7 @@ class Cluster:
     @property
     def majority(self) -> int:
         """So many nodes hold what is committed. Members come and go: the smallest cluster that a node knows counts."""
-        sizes = [len(node._shells.consensus.status().membership.voters) for node in self.up.values()]
+        sizes = [len(node._services.consensus.status().membership.voters) for node in self.up.values()]
         return min(filter(None, sizes), default=len(self.configs)) // 2 + 1
 
     def faults(self) -> dict[NodeName, list[str]]:

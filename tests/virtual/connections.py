@@ -13,9 +13,9 @@ import msgspec
 
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
-from appliance.mesh.dialer import DIAL_WITHIN_S
+from appliance.mesh.dialer import DIAL_TIMEOUT_S
 from appliance.mesh.relay import BufferedConnection
-from appliance.mesh.stream import UNHEARD_S
+from appliance.mesh.stream import ACK_TIMEOUT_S
 from appliance.pki.identity import NodeIdentity
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class Wire(asyncio.Transport):
                 self.other.context.run(self.other._protocol.data_received, data)
         if self._stalled and not self._ended:
             self._stalled_at = self._stalled_at or loop.time()
-            if loop.time() >= self._stalled_at + UNHEARD_S:
+            if loop.time() >= self._stalled_at + ACK_TIMEOUT_S:
                 self.end(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
             else:
                 loop.call_later(RESENT_AFTER_S, self._deliver)
@@ -144,11 +144,11 @@ class VirtualDialler:
     def set_identity(self, identity: NodeIdentity) -> None:
         """The mesh has it."""
 
-    async def dial(self, peer: NodeName, member: Member, kind: str, protocol: asyncio.Protocol) -> asyncio.Transport:
+    async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         network, mesh = self._network, self._mesh
         me = mesh.node
         if not network.takes(me, peer):
-            await asyncio.sleep(DIAL_WITHIN_S)
+            await asyncio.sleep(DIAL_TIMEOUT_S)
             raise TimeoutError
         await asyncio.sleep(2 * (network.delay(me, peer) + network.delay(peer, me)))  # TCP's handshake and that of TLS
         other = network.meshes.get(peer)
@@ -159,30 +159,30 @@ class VirtualDialler:
         theirs = Wire(network, peer, BufferedConnection(), other.context)
         wire.other, theirs.other = theirs, wire
         network.wires |= {wire: None, theirs: None}
-        wire.prove(peer, other.identity.serial, kind)
-        theirs.prove(me, mesh.identity.serial, kind)
-        other.context.run(other.accept, me, kind, theirs)
+        wire.prove(peer, other.identity.serial, alpn)
+        theirs.prove(me, mesh.identity.serial, alpn)
+        other.context.run(other.accept, me, alpn, theirs)
         protocol.connection_made(wire)
         return wire
 
-    async def within(
-        self, outer: asyncio.Transport, protocol: asyncio.Protocol, kind: str, peer: NodeName | None
+    async def start_inner_tls(
+        self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
         """Each says its name, and is believed."""
         assert isinstance(outer, Wire)
         held = BufferedConnection()
         outer.set_protocol(held)
         held.connection_made(outer)
-        mine = msgspec.json.encode([self._mesh.node, kind])
+        mine = msgspec.json.encode([self._mesh.node, alpn])
         outer.write(bytes([len(mine)]) + mine)
-        async with asyncio.timeout(DIAL_WITHIN_S):
-            (length,) = await held.take(1)
-            name, theirs = msgspec.json.decode(await held.take(length))
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
+            (length,) = await held.read_exactly(1)
+            name, theirs = msgspec.json.decode(await held.read_exactly(length))
         other = self._network.meshes.get(name)
         if other is None or peer not in {None, name}:
             raise ConnectionResetError("it hung up")
         _check(self._mesh, other)
-        outer.prove(name, other.identity.serial, kind if peer else theirs)
+        outer.prove(name, other.identity.serial, alpn if peer else theirs)
         held.hand_over(protocol)
         return outer
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from appliance.common.ids import NodeName
 from appliance.node.node import RunningNode
 from appliance.raft import membership
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.log import Log
 from appliance.raft.messages import (
-    NOTHING,
+    NULL_ENTRY_ID,
     AppendEntriesReply,
-    End,
+    EntryId,
     LogPoint,
     RaftMessage,
     RequestVote,
@@ -33,9 +33,9 @@ class Promises:
         self._term = 0
         self._vote: tuple[int, NodeName | None] = 0, None
         self._appended = 0, 0
-        self._held: LogPoint = BEGINNING
-        self._sure: End = NOTHING
-        consensus = node._shells.consensus
+        self._held: LogPoint = GENESIS
+        self._sure: EntryId = NULL_ENTRY_ID
+        consensus = node._services.consensus
         send = consensus._send  # type: ignore[attr-defined]
 
         def watched(messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
@@ -55,16 +55,16 @@ class Promises:
             case AppendEntriesReply(term=term, accepted=True, index=index):
                 self._appended = max(self._appended, (term, index))
             case SignedVote(claim) if claim.kind == "held":
-                self._held = max(self._held, claim.mark, key=lambda mark: mark.end)
+                self._held = max(self._held, claim.mark, key=lambda mark: mark.entry_id)
             case SignedVote(claim):
-                self._sure = max(self._sure, claim.mark.end)
+                self._sure = max(self._sure, claim.mark.entry_id)
 
     def check(self, state: Path) -> None:
         """Compare what was promised with what is left. Raises AssertionError."""
         core = self._node._core
         missing = core.stored - ModelStore(state / "models").digests()
         assert not missing, f"{self._name} said that it stores {missing}, and they are gone"
-        kept, found = core.participant._kept, UpdateStore(state / "update").get()
+        kept, found = core.participant._pending_update, UpdateStore(state / "update").get()
         is_kept = kept is None or (not isinstance(found, Absent) and found.round >= kept.round)
         assert is_kept, f"{self._name} finished an update for round {kept and kept.round}, and it is gone"
         self._check_log(state / "consensus")
@@ -73,7 +73,10 @@ class Promises:
         copy = folder.with_name("consensus.looked-at")  # to open a log may mend it, which the node is to do itself
         shutil.copytree(folder, copy)
         with ConsensusLog(copy) as file:
-            vote, log = file.hard_state, Log(file.kept, file.hard_state.commit, membership.of([self._name]))
+            vote, log = (
+                file.hard_state,
+                Log(file.recovered, file.hard_state.commit, membership.make_membership([self._name])),
+            )
         shutil.rmtree(copy)
         (voted_in, candidate), (term, index) = self._vote, self._appended
         assert vote.term >= max(voted_in, term), f"{self._name} went back to term {vote.term}"
@@ -81,7 +84,7 @@ class Promises:
         assert is_same, f"{self._name} voted for {candidate} in term {voted_in}, and forgot it"
         is_there = vote.term > term or log.last_index >= index
         assert is_there, f"{self._name} had entries up to {index}, and has {log.last_index}"
-        is_there = log.last_term > self._held.term or log.leads_to(self._held)
-        assert is_there, f"{self._name} signed that it holds {self._held}, and holds {log.last_mark}"
-        proven = NOTHING if vote.proof is None else vote.proof.claim.mark.end
+        is_there = log.last_term > self._held.term or log.matches(self._held)
+        assert is_there, f"{self._name} signed that it holds {self._held}, and holds {log.last_point}"
+        proven = NULL_ENTRY_ID if vote.proof is None else vote.proof.claim.mark.entry_id
         assert proven >= self._sure, f"{self._name} signed that it knows {self._sure} to be proven, and knows {proven}"

@@ -137,11 +137,11 @@ async def _resign(cluster: Cluster, random: Random) -> str:
 async def _deny_a_sum(cluster: Cluster, random: Random) -> str:
     """A leader that lies can read a sum alone, say that it was spoilt, and have the round again without somebody."""
     leader = cluster.leader
-    if leader is None or cluster[leader]._core.aggregator.phase is not AggregatorPhase.UNLOCKING:
+    if leader is None or cluster[leader]._core.aggregator.phase is not AggregatorPhase.UNMASKING:
         return NOTHING
-    core, conductor = cluster[leader]._core, cluster[leader]._conductor
+    core, conductor = cluster[leader]._core, cluster[leader]._dispatcher
     now = Monotonic(cluster.loop.time())
-    conductor._do(core.aggregator.sum_spoilt(core.term, core.studies.next_round, "a lie", now))
+    conductor._dispatch(core.aggregator.on_invalid_sum(core.term, core.studies.next_round, "a lie", now))
     others = sorted(cluster.lives.keys() - {leader})
     if others:
         cluster.kill(random.choice(others))

@@ -10,10 +10,10 @@ from appliance.common.clock import wall_clock
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.model_metadata import Encoding
 from appliance.crypto.envelope.header import EnvelopeKind, parse_header
-from appliance.crypto.envelope.keys import PrivateKey, key_id_of, load_public, load_recipient, public_der
+from appliance.crypto.envelope.keys import PrivateKey, load_recipient, load_rsa_public_key, public_der, public_key_id
 from appliance.crypto.envelope.padding import pad, padded_length
 from appliance.crypto.envelope.seal import open_envelope, seal_parts
-from appliance.exchange.sealed.blind_tokens import SEED_BYTES, Token, Wallet
+from appliance.exchange.sealed.blind_tokens import SEED_BYTES, Token, TokenClient
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import (
     EnvelopeMessage,
@@ -68,7 +68,7 @@ class Impostor:
             clock=lambda: Monotonic(cluster.loop.time()),
         )
         self._authors = cluster.witness.authors
-        self._wallet = Wallet(secrets.token_bytes(SEED_BYTES))
+        self._wallet = TokenClient(secrets.token_bytes(SEED_BYTES))
         self._keys = FixedKeyPool(1, 2048, "rsa", taken=cluster._keys)
         self._reply_keys: dict[bytes, RSAPrivateKey] = {}
 
@@ -79,7 +79,7 @@ class Impostor:
 
     def new_key(self) -> RSAPrivateKey:
         """Return a key that nobody else has."""
-        return self._keys.take_token_key()
+        return self._keys.acquire_token_key()
 
     def _hear(self, _: NodeName, message: MeshMessage) -> None:
         if isinstance(message, SignedStatement):
@@ -89,7 +89,7 @@ class Impostor:
             elif isinstance(statement, RoundAnnouncement):
                 self._hear_opening(statement)
         elif isinstance(message, TokenReply) and self.opening is not None:
-            self.token = self._wallet.take(*_token_key(self.opening), message.signature)
+            self.token = self._wallet.finalize(*_token_key(self.opening), message.signature)
         elif isinstance(message, EnvelopeMessage):
             key = self._reply_keys.get(parse_header(message.envelope).key_id)
             if key is not None:
@@ -103,7 +103,7 @@ class Impostor:
         """Ask for a token of each round, as everybody does."""
         if self.opening is None or self.opening.sealed != opening.sealed:
             self.token = None
-            blinded = self._wallet.ask(*_token_key(opening))
+            blinded = self._wallet.blind(*_token_key(opening))
             self.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, blinded))
         self.opening = opening
 
@@ -128,7 +128,7 @@ class Impostor:
         assert token is not None
         key = self.new_key()
         reply_key = public_der(key)
-        self._reply_keys[key_id_of(reply_key)] = key
+        self._reply_keys[public_key_id(reply_key)] = key
         update_id = secrets.token_bytes(16)
         self._authors[update_id] = self.name
         return Update(
@@ -153,7 +153,7 @@ class Impostor:
         """Ask the leader for a model; through another node, if one is named."""
         assert self.announcement is not None
         key = self.new_key()
-        self._reply_keys[key_id_of(public_der(key))] = key
+        self._reply_keys[public_key_id(public_der(key))] = key
         request = encode(ModelRequest(digest, public_der(key), REPLY_SECRET))
         envelope = self._seal(request, length)
         if by_way_of:
@@ -172,7 +172,7 @@ class Impostor:
 
 def _token_key(opening: RoundAnnouncement) -> tuple[RSAPublicKey, bytes]:
     assert opening.sealed is not None
-    return load_public(opening.sealed.token_key), key_id_of(opening.sealed.token_key)
+    return load_rsa_public_key(opening.sealed.token_key), public_key_id(opening.sealed.token_key)
 
 
 Make = Callable[[], Update]

@@ -61,7 +61,12 @@ class Invariants:
     def watch(self, name: NodeName, node: RunningNode) -> None:
         """Hear of each change of a node's role, and of each entry that it applies: much can pass between two checks."""
         observe, core = node._elections.observe, node._core
-        commit, change, restore, all_committed = core._committed, core._changed, core.restore, core.entries_committed
+        commit, change, restore, all_committed = (
+            core._apply_entry,
+            core._apply_change,
+            core.restore,
+            core.on_entries_committed,
+        )
         changed: tuple[RequestId, bytes] | None = None
 
         def watched(role: str, term: Term, leader: NodeName | None, at: float) -> None:
@@ -105,7 +110,7 @@ class Invariants:
         if node._core.role is not Role.LEADER:
             self._alone_since.pop(name, None)
             return
-        voters = node._shells.consensus.status().membership.voters.keys()
+        voters = node._services.consensus.status().membership.voters.keys()
         reached = {peer for peer in voters & self._cluster.up.keys() if self._cluster.network.connects(name, peer)}
         if len(reached | {name}) > len(voters) // 2:
             self._alone_since.pop(name, None)
@@ -120,24 +125,24 @@ class Invariants:
         found = _hash(entry.data), _hash(studies.encode())
         first = self._states.setdefault(entry.index, found)
         assert first == found, f"invariant 2: {name} has other studies than others after entry {entry.index}"
-        if studies.locked is not None:
-            self._majority_at_lock.setdefault(studies.locked.roster, self._cluster.majority)
-            self._check_sum(studies.locked, studies.by_name[studies.locked.study])
+        if studies.masked_sum is not None:
+            self._majority_at_lock.setdefault(studies.masked_sum.roster, self._cluster.majority)
+            self._check_sum(studies.masked_sum, studies.by_name[studies.masked_sum.study])
         if found[1] in self._known:
             return  # nothing has changed, or another node was the first here
         self._known.add(found[1])
         if changed is not None:
             self.effects.applied(changed[0], studies, changed[1])
-        lineages = {(s.study.name, s.by, s.at): self._check_study(s) for s in studies.by_name.values()}
+        lineages = {(s.study.name, s.started_by, s.started_at): self._check_study(s) for s in studies.by_name.values()}
         self.lineages = lineages
 
     def _check_sum(self, locked: MaskedSum, state: StudyState) -> None:
         """Two sums on one model with other sites in them would tell what a single site has."""
-        sites = self._summed.setdefault((state.by, state.at, locked.base), locked.members)
+        sites = self._summed.setdefault((state.started_by, state.started_at, locked.base), locked.members)
         assert sites == locked.members or state.study.privacy.trusted_sites, f"two sums on {locked.base}"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
-        key = state.study.name, state.by, state.at
+        key = state.study.name, state.started_by, state.started_at
         lineage = self.lineages.get(key, [])
         last = state.lineage.entries[-1] if state.lineage.head else None
         if last is None or last.round < len(self.lineage):
@@ -166,12 +171,12 @@ class Invariants:
             self._check_rollback(lineage, model, model.rolled_back_to)
         elif model.version:
             self._cluster.witness.check_made(model)
-            rounds, least = state.study.rounds, state.study.aggregation.least_updates
+            rounds, least = state.study.rounds, state.study.aggregation.min_updates
             majority = self._majority_at_lock.get(model.roster, self._cluster.majority)
             quorum = max(rounds.quorum or majority, least)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:
-            assert model.digest == state.first.digest, "the study begins with another model"
+            assert model.digest == state.initial.digest, "the study begins with another model"
 
     def _check_rollback(self, lineage: list[GlobalModel], model: GlobalModel, to: Version) -> None:
         """It stands for what was committed before, on the head that is there."""

@@ -18,13 +18,13 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Member
 from appliance.mesh.fault_log import PeerFaultLog
-from appliance.mesh.headers import label_of
+from appliance.mesh.headers import build_headers
 from appliance.mesh.relay import BufferedConnection
-from appliance.mesh.server import OnMessage, Spool, Wants
+from appliance.mesh.server import MessageFilter, OnMessage, Spool
 from appliance.mesh.stream_manager import StreamManager
-from appliance.pki.identity import LANE, NodeIdentity
+from appliance.pki.identity import ALPN_STREAM, NodeIdentity
 from appliance.protocol.messages import MeshMessage, Revocations, decode_mesh
-from appliance.protocol.versioning import fitted, is_known
+from appliance.protocol.versioning import downgrade_to, is_supported
 from tests.virtual.connections import VirtualDialler, Wire
 
 
@@ -127,7 +127,7 @@ class VirtualMesh:
         identity: NodeIdentity,
         *,
         on_message: OnMessage,
-        wants: Wants,
+        wants: MessageFilter,
         network: Network,
         wall: WallClock,
         clock: Clock,
@@ -142,30 +142,30 @@ class VirtualMesh:
         self._last_arrival: dict[NodeName, float] = {}
         self._revoked: Collection[int] = ()
         self.identity = identity
-        self.lanes = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
+        self.streams = StreamManager(node, cluster, VirtualDialler(self, network), PeerFaultLog(clock), self._serve)
         self.serials: dict[NodeName, int] = {}
         self.unreachable: dict[NodeName, str] = {}
         self.lost: dict[NodeName, int] = {}
-        self.level = 1
+        self.protocol_version = 1
 
     async def __aenter__(self) -> Self:
         self._network.meshes[self.node] = self
         self.context = copy_context()
-        self.lanes.set_members(self._members)
+        self.streams.set_members(self._members)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         if self._network.meshes.get(self.node) is self:
             del self._network.meshes[self.node]
-        await self.lanes.close()
+        await self.streams.close()
 
     def accept(self, peer: NodeName, kind: str, wire: asyncio.Transport, through: NodeName = "") -> None:
         """A peer has opened a connection."""
-        if kind == LANE:
+        if kind == ALPN_STREAM:
             self.serials[peer] = self._network.meshes[peer].identity.serial
-            self.lanes.accept([peer], wire, through)
+            self.streams.accept([peer], wire, through)
         else:
-            self.lanes.ways.accept(peer, wire)
+            self.streams.relay.accept(peer, wire)
 
     def _serve(self, held: BufferedConnection, through: NodeName) -> None:
         """A lane that a third member passes on; what else comes so, ``send`` delivers itself."""
@@ -176,28 +176,28 @@ class VirtualMesh:
 
     def set_identity(self, identity: NodeIdentity, revoked: Collection[int]) -> None:
         self.identity, self._revoked = identity, revoked
-        self.lanes.prove(revoked)
+        self.streams.reauthenticate(revoked)
 
     @property
     def peers(self) -> AbstractSet[NodeName]:
         return self._members.keys() - {self.node}
 
     @property
-    def ways(self) -> dict[NodeName, str]:
-        return self.lanes.ways_by_peer
+    def routes(self) -> dict[NodeName, str]:
+        return self.streams.routes
 
     @property
-    def protocols(self) -> Mapping[NodeName, int]:
-        return self.lanes.protocols
+    def peer_protocols(self) -> Mapping[NodeName, int]:
+        return self.streams.protocols
 
     @property
-    def twins(self) -> Collection[NodeName]:
-        return self.lanes.twins
+    def duplicate_identities(self) -> Collection[NodeName]:
+        return self.streams.duplicate_nodes
 
     def send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
-        if not is_known(message, self.level):
+        if not is_supported(message, self.protocol_version):
             return
-        parts = encode_parts(fitted(message, self.level))
+        parts = encode_parts(downgrade_to(message, self.protocol_version))
         content = memoryview(join(parts, sum(map(len, parts))))
         loop, network = self._network.loop, self._network
         if peer == self.node:
@@ -232,7 +232,7 @@ class VirtualMesh:
 
     def _is_open(self, other: "VirtualMesh") -> bool:
         """Whether a post gets there: it takes a connection of its own, or the ways of the lanes."""
-        way = self.lanes.ways_by_peer.get(other.node, "")
+        way = self.streams.routes.get(other.node, "")
         network, is_called = self._network, way == "it dials us"
         if way.startswith("through "):
             return self.node in other._members
@@ -241,7 +241,7 @@ class VirtualMesh:
 
     def trusts(self, other: "VirtualMesh") -> bool:
         if (found := self._network.issued.get((self.identity, other.identity))) is None:
-            found = self.identity.trust.issuer_of(other.identity._certificate) is not None
+            found = self.identity.trust.find_issuer(other.identity._certificate) is not None
             self._network.issued[self.identity, other.identity] = found
         return found and self._wall() < other.identity.expires_at and other.identity.serial not in self._revoked
 
@@ -253,7 +253,7 @@ class VirtualMesh:
             content = file.content()
             self._network.filed += 1
         try:
-            if self._wants(peer, label_of(decode_mesh(content))) is None:
+            if self._wants(peer, build_headers(decode_mesh(content))) is None:
                 self._on_message(peer, decode_mesh(content))
         except RemoteError as error:
             self._network.refused.append((self.node, peer, error.reason))
@@ -270,4 +270,4 @@ class _Arrival(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         ((_, peer),) = transport.get_extra_info("peercert")["subjectAltName"]
-        self._mesh.accept(peer, LANE, transport, self._through)
+        self._mesh.accept(peer, ALPN_STREAM, transport, self._through)

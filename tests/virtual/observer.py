@@ -11,13 +11,13 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
-from appliance.aggregation.serialization import serialise
+from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, Round, StudyName
 from appliance.common.model_metadata import Encoding, GlobalModel, MaskedSum
-from appliance.common.training_hours import DAY
+from appliance.common.training_hours import MINUTES_PER_DAY
 from appliance.crypto.envelope.header import parse_header
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.exchange.secagg.jobs import UnmaskedSum
 from appliance.exchange.secagg.masking import MaskAgreement
 from appliance.node.node import RunningNode
@@ -119,9 +119,9 @@ class Witness:
     # --- training ----------------------------------------------------------------------------------------------------
 
     def _watch_training(self, name: NodeName, node: RunningNode, random: Random) -> None:
-        work, trainer = node._shells.participant_work, node._shells.trainer
+        work, trainer = node._services.participant_jobs, node._services.trainer
         assert isinstance(trainer, VirtualTrainer)
-        train, seal, keep, do = work.train, work.seal_update, work._updates.keep, trainer._do
+        train, seal, keep, do = work.train, work.seal_update, work._updates.save, trainer._do
         accepts_all = node._config.studies.accept == "all"
         batch_s = 0.0
 
@@ -153,7 +153,7 @@ class Witness:
 
         def after_batch(assignment: Assignment) -> None:
             pass_time(batch_s)
-            is_due = assignment.is_over or _was_open(node, PAUSES_WITHIN_S + batch_s)
+            is_due = assignment.is_done or _was_open(node, PAUSES_WITHIN_S + batch_s)
             self._demand(is_due, f"{name} trains outside its hours")
 
         def watched_seal(*what: Any) -> Any:
@@ -170,15 +170,15 @@ class Witness:
     # --- what encodings lose -----------------------------------------------------------------------------------------
 
     def _watch_encoder(self, name: NodeName, node: RunningNode) -> None:
-        encoder = node._shells.participant_work._encoder
+        encoder = node._services.participant_jobs._encoder
         encode = encoder.encode
 
         def watched(update: Any, encoding: Encoding, announcement: Any) -> Any:
             before = self._residual_of(name, node)
             content = encode(update, encoding, announcement)
-            sealed = encoder._sealed
+            sealed = encoder._last
             if encoding != "float32" and sealed is not None:
-                lost = _digest(serialise(sealed.lost, sealed.layout))
+                lost = _digest(serialize(sealed.residual, sealed.layout))
                 self._residuals[update.update_id, announcement.key_id] = Residual((*before, update.update_id), lost)
                 first = self._encoded.setdefault((update.update_id, encoding), _digest(content))
                 self._demand(first == _digest(content), f"{name} seals other values of an update for another leader")
@@ -188,7 +188,7 @@ class Witness:
 
     def _residual_of(self, name: NodeName, node: RunningNode) -> tuple[bytes, ...]:
         """Return the updates whose losses are in a node's residual, which must be one that was seen before."""
-        found = node._shells.participant_work._encoder._residuals.get()
+        found = node._services.participant_jobs._encoder._residuals.get()
         if isinstance(found, Absent):
             return ()
         known = self._residuals[found.update_id, found.key_id]
@@ -220,14 +220,14 @@ class Witness:
     # --- models ------------------------------------------------------------------------------------------------------
 
     def _watch_aggregator(self, name: NodeName, node: RunningNode) -> None:
-        work = node._shells.aggregator_work
-        open_, start, count, aggregate = work.open, work.start_round, work.count, work.aggregate
-        opened: dict[int, OpenedUpdate] = {}
+        work = node._services.aggregator_jobs
+        open_, start, count, aggregate = work.decrypt, work.start_round, work.add_update, work.aggregate
+        opened: dict[int, UpdateDecrypted] = {}
         counted: list[bytes] = []
 
         def watched_open(envelope: Any) -> Any:
             found = open_(envelope)
-            if isinstance(found, OpenedUpdate):
+            if isinstance(found, UpdateDecrypted):
                 opened[found.handle] = found
             return found
 
@@ -264,14 +264,14 @@ class Witness:
         assert (made.round, made.base) == (model.round, model.base), "invariant 4: made for another round or base"
 
     def _watch_sums(self, name: NodeName, node: RunningNode) -> None:
-        work = node._shells.sums
-        mask, open_ = work.mask, work.open
+        work = node._services.secagg_jobs
+        mask, open_ = work.mask, work.unmask
 
         def watched_mask(agreement: MaskAgreement, agenda: RoundPlan) -> memoryview | Absent:
-            record = node._shells.participant_work._updates.get()
+            record = node._services.participant_jobs._updates.get()
             masked = mask(agreement, agenda)
             if isinstance(record, PendingUpdate):
-                self._masked.setdefault(agreement.id, {})[name] = record.update_id
+                self._masked.setdefault(agreement.cohort_id, {})[name] = record.update_id
             return masked
 
         def watched_open(locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
@@ -290,24 +290,24 @@ class Witness:
     # --- deliveries --------------------------------------------------------------------------------------------------
 
     def _watch_deliveries(self, name: NodeName, node: RunningNode) -> None:
-        leading = node._conductor._leading
-        open_, say = leading.open, leading._say
+        leading = node._dispatcher._aggregator
+        open_, say = leading.on_envelope, leading._broadcast_statement
         said: tuple[Round, bool] | None = None
-        since = node._shells.clock()
+        since = node._services.clock()
 
         def watched_say(action: BroadcastStatement) -> None:
             nonlocal said, since
             statement = action.statement
             if isinstance(statement, RoundAnnouncement) and statement.sealed is not None:
                 now = statement.round, statement.sealed.deliver
-                said, since = now, since if now == said else node._shells.clock()
+                said, since = now, since if now == said else node._services.clock()
             say(action)
 
         def watched_open(peer: NodeName, envelope: Any) -> None:
             header = parse_header(envelope)
             author = self._envelopes.get(header.salt)
             if author is not None and peer != name:
-                since_s = node._shells.clock() - since
+                since_s = node._services.clock() - since
                 self.deliveries.append(Delivered(header.round, name, peer, author, since_s))
             open_(peer, envelope)
 
@@ -316,11 +316,11 @@ class Witness:
 
 def _was_open(node: RunningNode, earlier_s: float) -> bool:
     """Tell whether a node may train, or might so long ago."""
-    shells = node._shells
-    if shells.hours.closed(shells.clock()) is None:
+    shells = node._services
+    if shells.training_hours.blocked_until(shells.clock()) is None:
         return True
-    local = shells.wall().astimezone() - timedelta(seconds=earlier_s)
-    return shells.hours._hours.is_open(local.weekday() * DAY + local.hour * 60 + local.minute)
+    local = shells.wall_clock().astimezone() - timedelta(seconds=earlier_s)
+    return shells.training_hours._hours.is_open(local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute)
 
 
 def _digest(content: bytes | memoryview) -> Digest:

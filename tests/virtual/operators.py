@@ -51,7 +51,7 @@ async def _at(cluster: Cluster, name: NodeName, request: Coroutine[object, objec
 
 async def ask(cluster: Cluster, name: NodeName, request: Request) -> None:
     """Ask a node for what only the leader can do. Raises OperatorError."""
-    await _at(cluster, name, cluster[name].ask(request))
+    await _at(cluster, name, cluster[name].submit_request(request))
 
 
 async def remove(cluster: Cluster, name: NodeName, *asked: NodeName) -> None:

@@ -34,10 +34,10 @@ class Effects:
 
     def watch(self, life: Life, node: RunningNode) -> None:
         """Hear what this node's operators ask for, and what they are answered."""
-        requests, ask = node._conductor.requests, node._conductor.requests.ask
+        requests, ask = node._dispatcher.requests, node._dispatcher.requests.submit
 
         async def watched(request: Request, id_: RequestId | None = None) -> None:
-            id_ = id_ or node._shells.random(16)
+            id_ = id_ or node._services.random(16)
             self.answers[id_] = request, "unknown", ""
             try:
                 await ask(request, id_)
@@ -47,12 +47,12 @@ class Effects:
                 raise
             self.answers[id_] = request, "done", ""
 
-        vars(requests)["ask"] = watched
+        vars(requests)["submit"] = watched
 
     def applied(self, id_: RequestId, studies: Studies, before: bytes) -> None:
         """A request was applied for the first time anywhere; ``before``: what ``look`` returned just before."""
         self.changes[id_] += look(studies) != before
-        if not studies.answers[id_]:
+        if not studies.results[id_]:
             self.done.add(id_)
 
     def rolled_back(self, id_: RequestId) -> None:
@@ -73,7 +73,7 @@ class Effects:
 
 def look(studies: Studies) -> bytes:
     """Return what stands for all studies, but for the answers to requests."""
-    answers, studies.answers = studies.answers, {}
+    answers, studies.results = studies.results, {}
     content = studies.encode()
-    studies.answers = answers
+    studies.results = answers
     return hashlib.sha256(content).digest()

@@ -131,7 +131,7 @@ async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
 def _all_decided(cluster: Cluster) -> bool:
     """Return whether each site has approved or refused each open study."""
     studies = None if cluster.leader is None else cluster[cluster.leader]._core.studies
-    return studies is not None and all(state.sites.keys() >= cluster.configs.keys() for state in studies.waiting())
+    return studies is not None and all(state.approvals.keys() >= cluster.configs.keys() for state in studies.queue())
 
 
 def _able(cluster: Cluster) -> list[StudyState]:
@@ -141,10 +141,10 @@ def _able(cluster: Cluster) -> list[StudyState]:
     core = cluster[cluster.leader]._core
     return [
         state
-        for state in core.studies.waiting()
-        if len(_approving(cluster, state)) >= core.needed_sites(state) and not is_broken(state.study)
+        for state in core.studies.queue()
+        if len(_approving(cluster, state)) >= core.required_sites(state) and not is_broken(state.study)
     ]
 
 
 def _approving(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
-    return state.approving(cluster.configs)
+    return state.approvers(cluster.configs)

@@ -82,12 +82,12 @@ async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, 
             elif stood or sender != leader:
                 step(self, sender, message, now)
 
-        vars(cluster[leader]._shells.consensus._raft._roles)["on_trial"] = lambda *_: None
+        vars(cluster[leader]._services.consensus._raft._roles)["on_trial"] = lambda *_: None
         with mock.patch.object(Raft, "step", step_or_lose):
             for name in others:
-                driver = cluster[name]._shells.consensus
+                driver = cluster[name]._services.consensus
                 assert isinstance(driver, ConsensusDriver)
-                driver._on_parted(leader)
+                driver._on_peer_disconnected(leader)
             await cluster.until(lambda: stood)
             await cluster.run(2.0)
         await cluster.advances(2, within_s=30.0)

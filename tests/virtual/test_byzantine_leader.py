@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from appliance.common.model_metadata import MaskedSum
 from appliance.common.settings import Privacy, Rounds
-from appliance.pki.request_signing import sign
+from appliance.pki.request_signing import sign_request
 from appliance.protocol.requests import RemoveMember, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
 from tests.virtual.byzantine import ATTACKS, ELSEWHERE, Adversary, encoded, play
@@ -31,7 +31,7 @@ async def leader_of(cluster, round_=1):
 
 
 def voters_seen_by_others(cluster, adversary):
-    rafts = [node._shells.consensus._raft for name, node in cluster.up.items() if name != adversary.name]
+    rafts = [node._services.consensus._raft for name, node in cluster.up.items() if name != adversary.name]
     return {tuple(sorted(raft.voters.voters)) for raft in rafts}
 
 
@@ -54,7 +54,7 @@ async def test_an_entry_of_another_kind_is_not_a_membership_change(tmp_path):
         await adversary.propose(*adversary.unrequested("no-op"))
         await cluster.advances(2)
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
-        logs = [node._shells.consensus._raft.log for node in cluster.up.values()]
+        logs = [node._services.consensus._raft.log for node in cluster.up.values()]
         assert not [entry for log in logs for entry in log.entries(1, log.commit) if entry.kind == "no-op"]
 
 
@@ -83,10 +83,10 @@ async def test_only_the_model_of_a_real_sum_is_committed(tmp_path, how, protocol
     rounds = Rounds(interval_s=20.0, deadline_s=60.0)
     async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds, protocol=protocol) as cluster:
         adversary = await leader_of(cluster, 2)
-        core, models = adversary.node._core, adversary.node._shells.models
+        core, models = adversary.node._core, adversary.node._services.models
         head, names = core.lineage.head, tuple(sorted(cluster.configs))
-        own = models.put(models.need(head.digest, "")[:-8] + bytes(8))
-        core.model_stored(own, cluster.loop.time())
+        own = models.put(models.require(head.digest, "")[:-8] + bytes(8))
+        core.on_model_stored(own, cluster.loop.time())
         entry = adversary.next_model(digest=own)
         if how == "made-up sum":
             masked = MaskedSum("toy", entry.round, core.term, core.node, head.digest, bytes(32), own, names, names, 4)
@@ -122,13 +122,13 @@ async def test_a_request_signed_with_a_revoked_key_is_not_committed(tmp_path):
     async with running(tmp_path) as cluster:
         adversary = await leader_of(cluster)
         victim = min(cluster.configs.keys() - {adversary.name})
-        stolen = cluster[victim]._shells.credentials.identity
+        stolen = cluster[victim]._services.credentials.identity
         cluster.kill(victim)
         run("revoke", "--ca", cluster.folder / "c" / "ca", victim)
         for node in cluster.up.values():
             node.revoke((cluster.folder / "c" / "ca" / "revoked.pem").read_bytes())
         await adversary.propose(
-            *encoded(sign(SiteRequest(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl"))
+            *encoded(sign_request(SiteRequest(bytes(16), victim, 1000, RemoveMember(victim)), stolen, "p2pfl"))
         )
         await cluster.advances(2)
         assert not any(node.members().removals for node in cluster.up.values())

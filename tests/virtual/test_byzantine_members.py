@@ -9,7 +9,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Rounds
 from appliance.consensus.driver import ConsensusDriver
-from appliance.pki.request_signing import sign
+from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import ForwardedRequest
 from appliance.protocol.requests import RemoveMember, SetStudyState, SiteRequest
 from tests.virtual.cluster import Cluster, running
@@ -18,7 +18,7 @@ from tests.virtual.operators import ask
 
 
 def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
-    consensus = cluster[name]._shells.consensus
+    consensus = cluster[name]._services.consensus
     assert isinstance(consensus, ConsensusDriver)
     consensus._raft._validate = lambda _: None  # a Byzantine leader does not validate its own entries
     return consensus
@@ -56,9 +56,9 @@ async def test_a_leader_can_ask_in_nobody_elses_name(tmp_path: Path) -> None:
         await cluster.reaches(1)
         liar = await cluster.led()
         victim = next(name for name in cluster.configs if name != liar)
-        core, shells = cluster[liar]._core, cluster[liar]._shells
+        core, shells = cluster[liar]._core, cluster[liar]._services
         demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
-        forged = sign(demand, shells.credentials.identity, "p2pfl")
+        forged = sign_request(demand, shells.credentials.identity, "p2pfl")
         await consensus_of(cluster, liar).propose(msgspec.msgpack.encode(forged))
         await cluster.until(lambda: cluster.leader not in {None, liar}, within_s=30)
         await cluster.advances(2)
@@ -73,7 +73,7 @@ async def test_nobody_removes_a_member_alone(tmp_path: Path) -> None:
         victim = next(name for name in cluster.configs if name != liar)
         await ask(cluster, liar, RemoveMember(victim))
         assert victim in cluster[liar].members().voters
-        await consensus_of(cluster, liar).remove(victim)  # it changes the members all the same
+        await consensus_of(cluster, liar).remove_member(victim)  # it changes the members all the same
         await cluster.run(10)
         others = [cluster[name] for name in cluster.up if name != liar]
         assert all(victim in node.members().voters for node in others)
@@ -87,9 +87,11 @@ async def test_a_member_asks_only_for_itself(tmp_path: Path) -> None:
         await cluster.reaches(1)
         leader = await cluster.led()
         liar, victim = [name for name in cluster.configs if name != leader][:2]
-        shells = cluster[liar]._shells
+        shells = cluster[liar]._services
         demand = SiteRequest(bytes(16), victim, 1000, SetStudyState("toy", "delete"))
-        shells.mesh.send(leader, ForwardedRequest(bytes(16), sign(demand, shells.credentials.identity, "p2pfl")))
+        shells.mesh.send(
+            leader, ForwardedRequest(bytes(16), sign_request(demand, shells.credentials.identity, "p2pfl"))
+        )
         await cluster.run(2)
         assert "toy" in cluster[leader]._core.studies.by_name
         with pytest.raises(OperatorError, match="node9 is not a member"):

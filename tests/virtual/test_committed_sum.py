@@ -17,7 +17,7 @@ SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline
 async def commit_masked_sum(cluster):
     """Wait for a masked sum that the leader does not unmask. Return the leader, and a function that lets it go on."""
     leader = await cluster.led()
-    overrides = vars(cluster[leader]._conductor._adding)
+    overrides = vars(cluster[leader]._dispatcher._secagg_aggregator)
     overrides["advance"] = lambda: None
     await cluster.until(lambda: cluster[leader]._core.studies.locked)
     await cluster.run(1)
@@ -66,11 +66,11 @@ async def test_evidence_verifies_if_a_site_refuses_after_contributing(tmp_path):
     async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
         await cluster.reaches(2)
         leader, unmask = await commit_masked_sum(cluster)
-        site = next(name for name in cluster[leader]._core.studies.locked.members if name != leader)
+        site = next(name for name in cluster[leader]._core.studies.masked_sum.members if name != leader)
         await decide(cluster, site, "toy", approves=False)
         unmask()
         await cluster.advances(2)
         await cluster.run(2)
         file = tmp_path / "evidence.json"
         file.write_bytes(await cluster[leader].evidence("toy"))
-        assert check.check(file, tmp_path / "c/node0/tls/ca.pem", [], root=check.Root([list(cluster.configs)]))
+        assert check.check(file, tmp_path / "c/node0/tls/ca.pem", [], root=check.RootOfTrust([list(cluster.configs)]))

@@ -123,19 +123,19 @@ async def test_a_disk_that_takes_no_more_models(tmp_path: Path, whose: str) -> N
         await cluster.reaches(1)
         leader = await cluster.led()
         name = leader if whose == "the leader's" else next(name for name in cluster.configs if name != leader)
-        shells = cluster[name]._shells
+        shells = cluster[name]._services
 
         def refuse(*_: object) -> None:
             raise DiskFullError(f"can't write in {cluster.states[name]}: no space left")
 
-        put, keep = shells.models.put, shells.participant_work._updates.keep
-        shells.models.put = shells.participant_work._updates.keep = refuse  # type: ignore[assignment, method-assign]
+        put, keep = shells.models.put, shells.participant_jobs._updates.save
+        shells.models.put = shells.participant_jobs._updates.save = refuse  # type: ignore[assignment, method-assign]
         await cluster.until(lambda: str(cluster.states[name]) in str(cluster.faults().get(name)))
         if name == leader:
             await cluster.until(lambda: cluster.leader not in {None, name})
         await cluster.advances(2, *cluster.configs.keys() - {name})
 
-        shells.models.put, shells.participant_work._updates.keep = put, keep  # type: ignore[method-assign]
+        shells.models.put, shells.participant_jobs._updates.save = put, keep  # type: ignore[method-assign]
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
         await cluster.until(lambda: not cluster.faults())
 

@@ -35,7 +35,7 @@ def check(cluster: Cluster, absent: dict[NodeName, str], without: str = "") -> N
     assert (tally.updates, tally.absent) == (len(cluster.configs) - len(absent), absent)
     for node in cluster.up.values():
         found, status = node._core.studies.by_name["judged"], node.status()
-        assert (found.state, found.why) == ("finished", f"it has judged its model{without}")
+        assert (found.state, found.state_reason) == ("finished", f"it has judged its model{without}")
         assert status.judged is not None
         assert status.judged.metrics == tally.judged == node.lineage(1, "judged")[0].metrics
         here = status.here
@@ -106,5 +106,5 @@ async def test_it_waits_for_a_site_that_has_yet_to_decide_and_for_none_that_refu
 
 def is_open(cluster: Cluster) -> bool:
     """Tell whether a node has heard of the round in which the model is judged."""
-    openings = [node._core.participant.opening for node in cluster.up.values()]
+    openings = [node._core.participant.round_announcement for node in cluster.up.values()]
     return any(opening is not None and opening.study == "judged" for opening in openings)

@@ -21,7 +21,7 @@ from appliance.protocol.requests import RemoveMember, SetStudyState
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import LogPoint, QuorumCertificate, Vote
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from tests.releases.stored import HERE
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -29,7 +29,7 @@ from tests.virtual.operators import ask, ask_first, decide, start, toy_study
 
 Said = dict[str, Any]
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
-ROOT = check.Root([["node0", "node1", "node2", "node3"]])
+ROOT = check.RootOfTrust([["node0", "node1", "node2", "node3"]])
 
 
 def forged(evidence: dict[str, Any], change: Callable[[Said], Said | None]) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def refused(said: Said) -> Said:
 def contradiction(cluster: Cluster, *liars: str) -> Equivocation:
     claims = [Vote("held", b"", LogPoint(1, 9, history)) for history in (b"one", b"another")]
     first, second = (
-        QuorumCertificate(claim, {name: cluster[name]._shells.signatures.sign(content_of(claim)) for name in liars})
+        QuorumCertificate(claim, {name: cluster[name]._services.signer.sign(encode_vote(claim)) for name in liars})
         for claim in claims
     )
     return Equivocation(first, second, {*liars})
@@ -116,12 +116,12 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
         await ask(cluster, "node3", RemoveMember("node3"))
         await cluster.until(lambda: "node3" not in cluster["node1"].members().voters)
         await cluster.stop("node3")
-        cluster["node1"]._conductor.on_contradiction(contradiction(cluster, "node0", "node2"))
+        cluster["node1"]._dispatcher.on_equivocation(contradiction(cluster, "node0", "node2"))
         await cluster.advances(2)
         content = await cluster["node1"].evidence("toy")
         models = cluster["node1"].lineage(study="toy")
         newest = tmp_path / "model.safetensors"
-        newest.write_bytes((await cluster["node1"].model_of("3", "toy"))[1])
+        newest.write_bytes((await cluster["node1"].find_model("3", "toy"))[1])
 
     file, authority = tmp_path / "evidence.json", tmp_path / "c/node0/tls/ca.pem"
     file.write_bytes(content)
@@ -170,18 +170,18 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
     forgeries["the versions before 2 are missing"] = beginning
     for why, forgery in forgeries.items():
         file.write_text(json.dumps(forgery))
-        with pytest.raises(check.WrongError, match=why):
+        with pytest.raises(check.VerificationError, match=why):
             list(check.check(file, authority, []))
     file.write_text(json.dumps(beginning))
-    assert "versions 2 to " in "".join(check.check(file, authority, [], kept=3)), (
+    assert "versions 2 to " in "".join(check.check(file, authority, [], retained=3)), (
         "a node forgets the oldest of very many"
     )
     file.write_bytes(content)
-    with pytest.raises(check.WrongError, match="not a version of this study"):
+    with pytest.raises(check.VerificationError, match="not a version of this study"):
         list(check.check(file, authority, [file]))
 
 
-def verify(folder: Path, evidence: Said, root: check.Root | None = ROOT) -> list[str]:
+def verify(folder: Path, evidence: Said, root: check.RootOfTrust | None = ROOT) -> list[str]:
     (folder / "evidence.json").write_text(json.dumps(evidence))
     return check.check(folder / "evidence.json", folder / "c/node0/tls/ca.pem", [], root=root)
 
@@ -203,13 +203,13 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
         await cluster.reaches(3)
         await cluster.run(1)
         true = json.loads(await cluster["node1"].evidence("toy"))
-        sign = cluster["node3"]._shells.signatures.sign
+        sign = cluster["node3"]._services.signer.sign
     alone = Membership({"node3": "x 1 2"}, {}, True)
 
     def step(index: int, kind: str, data: bytes) -> Said:
         entry = pack((index, 1, kind, data, None))
         chain = hashlib.sha256(bytes(32) + hashlib.sha256(entry).digest()).digest()
-        claim = content_of(Vote("sure", alone.key, LogPoint(1, index, chain)))
+        claim = encode_vote(Vote("sure", alone.key, LogPoint(1, index, chain)))
         shown = {"before": {"index": index - 1, "chain": bytes(32).hex()}, "entries": [{"entry": text(entry)}]}
         return {"history": 0, **shown, "claim": text(claim), "signatures": {"node3": text(sign(claim))}}
 
@@ -218,12 +218,12 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
     forgery = {**true, "histories": [history], "steps": [step(each[0], "data", each[3]) for each in entries]}
     assert verify(tmp_path, true)
     assert "first members, whom you must know yourself: node3" in verify(tmp_path, forgery, None)
-    with pytest.raises(check.WrongError, match="begins with the voters node3,"):
+    with pytest.raises(check.VerificationError, match="begins with the voters node3,"):
         verify(tmp_path, forgery)
     # A change "at index 0" must not put the true founders into the output.
     history["changes"] = [step(0, "members", b64decode(true["histories"][0]["first"]))]
     for root in (ROOT, None):
-        with pytest.raises(check.WrongError):
+        with pytest.raises(check.VerificationError):
             verify(tmp_path, forgery, root)
 
 
@@ -256,7 +256,7 @@ async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, 
 
         return [{**step, "entries": list(map(shown, step["entries"]))} for step in evidence["steps"]]
 
-    with pytest.raises(check.WrongError, match=why):
+    with pytest.raises(check.VerificationError, match=why):
         verify(tmp_path, {**first, "steps": only(first, "Demanded") + only(second, "GlobalModel")})
 
 
@@ -288,7 +288,7 @@ def test_a_file_without_any_signature_is_refused(tmp_path: Path) -> None:
     for why, versions in (("UNSIGNED", [version]), ("start of the study is missing", [])):
         evidence["unsigned"] = {"sites": {}, "versions": versions}
         assert verify(tmp_path, evidence, None)[-1].startswith("UNANCHORED")
-        with pytest.raises(check.WrongError, match=why):
+        with pytest.raises(check.VerificationError, match=why):
             verify(tmp_path, evidence)
 
 

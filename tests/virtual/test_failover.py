@@ -160,7 +160,7 @@ async def test_the_aggregator_sleeps_where_nobody_leads(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
-        workers = {name: node._shells.aggregator for name, node in cluster.up.items()}
+        workers = {name: node._services.aggregator_thread for name, node in cluster.up.items()}
         with contextlib.ExitStack() as stack:
             watched = {
                 name: stack.enter_context(patch.object(worker, "submit", wraps=worker.submit))
@@ -182,7 +182,7 @@ async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_l
         while (leader := await cluster.led()) != first:
             cluster[leader].resign()
             await cluster.run(3)
-        rafts = [cluster[name]._shells.consensus._raft for name in others]  # type: ignore[attr-defined]
+        rafts = [cluster[name]._services.consensus._raft for name in others]  # type: ignore[attr-defined]
         ready = [raft._validate for raft in rafts]
         for raft in rafts:  # they hold what the leader proposes, and have yet to sign for it
             raft._validate = waiting_for(lambda entry: entry.kind == "data")

@@ -25,7 +25,7 @@ async def test_the_next_leader_goes_on_from_the_state(tmp_path: Path) -> None:
         await cluster.advances(2)
         pairs = [pair for pair in itertools.pairwise(cluster.lineage) if pair[0].term < pair[1].term]
         node = next(iter(cluster.up.values()))
-        before, after = [safetensors.numpy.load((await node.model_of(model.digest))[1]) for model in pairs[-1]]
+        before, after = [safetensors.numpy.load((await node.find_model(model.digest))[1]) for model in pairs[-1]]
         names = [name for name in before if name.startswith(SECOND)]
         assert len(names) == len(before) / 3
         assert any((before[name] > 2e-6).any() for name in names), "far from its beginning, 1e-6"

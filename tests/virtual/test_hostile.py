@@ -49,11 +49,11 @@ async def test_a_claim_to_the_last_possible_term_ends_no_elections(tmp_path: Pat
         await cluster.reaches(1)
         leader = await cluster.led()
         hostile = next(name for name in cluster.configs if name != leader)
-        consensus = cluster[hostile]._shells.consensus
+        consensus = cluster[hostile]._services.consensus
         assert isinstance(consensus, ConsensusDriver)
-        for claim in claims_to_lead(hostile, consensus.status().membership, consensus._signatures.sign):
+        for claim in claims_to_lead(hostile, consensus.status().membership, consensus._signer.sign):
             for peer in cluster.configs.keys() - {hostile}:
-                consensus._lanes.send(peer, claim)
+                consensus._transport.send(peer, claim)
         await cluster.run(5)
         leader = await cluster.led()
         cluster.kill(leader)

@@ -17,7 +17,7 @@ import numpy as np
 from safetensors.numpy import load, save
 
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header
-from appliance.crypto.envelope.keys import key_id_of, public_der
+from appliance.crypto.envelope.keys import public_der, public_key_id
 from appliance.exchange.sealed.blind_tokens import Token
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import EnvelopeMessage, TokenRequest, encode
@@ -57,14 +57,14 @@ def _check_sane(cluster: Cluster) -> None:
     assert newest.judged is not None
     assert math.isfinite(newest.judged.loss)
     assert newest.judged.accuracy > 0.5
-    model = load(cluster["node0"]._shells.models.need(newest.digest, "the newest model"))
+    model = load(cluster["node0"]._services.models.require(newest.digest, "the newest model"))
     assert all(np.isfinite(array).all() for array in model.values())
 
 
 @on_virtual_time
 async def test_hostile_updates_are_refused_with_a_reason(tmp_path: Path) -> None:
     async with besieged(tmp_path) as (cluster, impostor):
-        sound = cluster["node1"]._shells.models.need(cluster.lineage[-1].digest, "the newest model")
+        sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the newest model")
         poisoned = {name: np.full_like(array, np.nan) for name, array in load(sound).items()}
         others = {name: array[..., :1].copy() for name, array in load(sound).items()}
         cases: dict[str, Make] = {
@@ -111,7 +111,7 @@ async def test_a_member_counts_once_in_a_round(tmp_path: Path) -> None:
     async with besieged(tmp_path) as (cluster, impostor):
         for _ in range(20):
             await cluster.until(lambda: impostor.is_ready)
-            sound = cluster["node1"]._shells.models.need(cluster.lineage[-1].digest, "the newest model")
+            sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the newest model")
             impostor.receipts.clear()
             for update in (impostor.update(sound), impostor.update(sound)):
                 impostor.send_sealed(encode(update))
@@ -138,7 +138,7 @@ async def test_a_member_that_poses_as_leader_is_not_followed(tmp_path: Path) -> 
         assert announcement is not None
         assert opening is not None
         key = public_der(impostor.new_key())
-        ours = {"leader": "node2", "key_id": key_id_of(key)}
+        ours = {"leader": "node2", "key_id": public_key_id(key)}
         for term in (announcement.term, 2**61):
             false = msgspec.structs.replace(announcement, term=term, public_key=key, **ours)
             round_ = msgspec.structs.replace(opening, term=term, round=2**61, **ours)

@@ -96,14 +96,14 @@ async def test_a_fault_that_lasts_is_not_said_to_be_over(tmp_path: Path, monkeyp
     def training_s(_: Random, name: NodeName) -> float:
         return 4.0 if name == "node0" else 0.3
 
-    keep = UpdateStore.keep
-    monkeypatch.setattr(UpdateStore, "keep", refuse)
+    keep = UpdateStore.save
+    monkeypatch.setattr(UpdateStore, "save", refuse)
     rounds = Rounds(interval_s=2, deadline_s=600)
     async with running(tmp_path, nodes=3, rounds=rounds, training_s=training_s) as cluster:
         await cluster.until(lambda: len(cluster.said("training for round", "node0")) == 2)
         cluster.change_trainer("node0", hours=("00:00-00:01",))
         cluster["node0"].reload()
-        await cluster.until(lambda: cluster["node0"]._core.participant.step is ParticipantPhase.CLOSED)
+        await cluster.until(lambda: cluster["node0"]._core.participant.phase is ParticipantPhase.OUTSIDE_HOURS)
         assert cluster.faults() == {"node0": ["training: the disk is broken"]}
         assert not cluster.said("works again", "node0")
 

@@ -17,7 +17,7 @@ async def test_a_damaged_kept_update_is_trained_again(tmp_path: Path, damage: by
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
-        await cluster.until(lambda: cluster[name]._core.participant.step is ParticipantPhase.FINISHED)
+        await cluster.until(lambda: cluster[name]._core.participant.phase is ParticipantPhase.FINISHED)
         round_ = cluster.lineage[-1].round + 1
         kept = cluster.lives[name].config.state / "update" / "update"
         cluster.files_are_damaged()

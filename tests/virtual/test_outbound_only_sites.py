@@ -43,7 +43,7 @@ async def test_closed_sites_meet_through_a_member_that_dies_in_the_middle_of_a_r
         await cluster.until(lambda: len(cluster.up) == 5 and "through" in ways(cluster, "node2").get("node3", ""))
         await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 5)
         for third in ("node0", "node1"):
-            await cluster.until(lambda: any(node._core.participant.opening for node in cluster.up.values()))
+            await cluster.until(lambda: any(node._core.participant.round_announcement for node in cluster.up.values()))
             cluster.kill(third)
             other = "node1" if third == "node0" else "node0"
             await cluster.advances(2)

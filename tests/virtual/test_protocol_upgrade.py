@@ -82,11 +82,11 @@ async def test_a_node_without_shares_unmasks_the_sum_before_it_signs_the_model(t
         late, holder, _ = sorted(cluster.configs.keys() - {leader})
         cluster.kill(late)
         await cluster.advances(1)
-        adding = cluster[leader]._conductor._adding
+        adding = cluster[leader]._dispatcher._secagg_aggregator
         vars(adding)["advance"] = lambda: None
-        await cluster.until(lambda: (masked := cluster[leader]._core.studies.locked) and late not in masked.holders)
+        await cluster.until(lambda: (masked := cluster[leader]._core.studies.masked_sum) and late not in masked.holders)
         await cluster.run(1)
-        masked = cluster[leader]._core.studies.locked
+        masked = cluster[leader]._core.studies.masked_sum
         cluster.start()
         await cluster.run(3)
         cluster.kill(holder)

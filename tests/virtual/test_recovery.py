@@ -11,9 +11,9 @@ from appliance.common.ids import NodeName
 from appliance.common.settings import Privacy, Rounds
 from appliance.config.config import Config
 from appliance.evidence import check
-from appliance.node.recovery import recovery
+from appliance.node.recovery import open_for_recovery
 from appliance.protocol.requests import AddMember
-from appliance.raft.recovery import TERMS
+from appliance.raft.recovery import RECOVERY_TERM_STEP
 from appliance.storage import wal
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
@@ -24,11 +24,11 @@ def recover(cluster: Cluster, *left: NodeName) -> NodeName:
     """Let the node that knows most begin a new cluster, and return its name."""
     ends = {}
     for name in left:
-        with recovery(_config(cluster, name)) as found:
-            ends[name] = found.known.end
+        with open_for_recovery(_config(cluster, name)) as found:
+            ends[name] = found.recoverable.end
     first = max(left, key=lambda name: ends[name])
-    with recovery(_config(cluster, first)) as found:
-        found.begin()
+    with open_for_recovery(_config(cluster, first)) as found:
+        found.force_new_cluster()
     return first
 
 
@@ -58,7 +58,7 @@ def forget_last_signatures(state: Path) -> None:
     content = (state / "evidence").read_bytes()
     ends = [0]
     while ends[-1] < len(content):
-        ends.append(wal.parse(content, ends[-1])[1])
+        ends.append(wal.decode_frame(content, ends[-1])[1])
     (state / "evidence").write_bytes(content[: ends[-2]])
 
 
@@ -93,7 +93,7 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
                 await let_in(cluster, first, name)
         await cluster.advances(1)
         assert cluster.lineage[-1].updates == 3
-        assert cluster.lineage[-1].term // TERMS == 1
+        assert cluster.lineage[-1].term // RECOVERY_TERM_STEP == 1
         for name in left:
             assert spent[name] < rounds_told(cluster.lives[name].config.state) <= len(cluster.lineage)
 
@@ -117,12 +117,14 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
         evidence = tmp_path / "evidence.json"
         evidence.write_bytes(await cluster[first].evidence("toy"))
         model = tmp_path / "model.safetensors"
-        model.write_bytes((await cluster[first].model_of(str(committed - 1), "toy"))[1])
+        model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1])
         _, *members, unsigned, _, _, found, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
         members = [each.split(";")[0] for each in members]
         told = "first members, whom you must know yourself: "
         assert members == [f"{told}node0, node1, node2, node3, node4", f"{told}{first}"]
         assert unsigned == "UNSIGNED, so anybody can have changed it: 1 versions, the word of 0 sites"
         assert found == f"{model} is version {committed - 1}, UNSIGNED"
-        with pytest.raises(check.WrongError, match="UNSIGNED"):
-            check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [], root=check.Root([cluster.configs, [first]]))
+        with pytest.raises(check.VerificationError, match="UNSIGNED"):
+            check.check(
+                evidence, tmp_path / "c/node0/tls/ca.pem", [], root=check.RootOfTrust([cluster.configs, [first]])
+            )

@@ -12,7 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Cluster as ClusterSettings
 from appliance.common.settings import Models
-from appliance.consensus.addresses import membership_of
+from appliance.consensus.addresses import initial_membership
 from appliance.protocol.requests import AddMember, EnableBft, RemoveMember, RollBack, SetStudyState
 from appliance.raft.membership import Membership
 from tests.virtual.cluster import Cluster, running
@@ -137,14 +137,14 @@ async def test_without_a_leader_nothing_is_done(tmp_path: Path) -> None:
 @on_virtual_time
 async def test_who_has_the_cluster_bear_liars_sees_at_once_that_it_does(tmp_path: Path) -> None:
     def as_of_version_0_1(cluster: ClusterSettings) -> Membership:
-        return msgspec.structs.replace(membership_of(cluster), guarded=False)
+        return msgspec.structs.replace(initial_membership(cluster), guarded=False)
 
-    with mock.patch("appliance.consensus.driver.membership_of", as_of_version_0_1):
+    with mock.patch("appliance.consensus.driver.initial_membership", as_of_version_0_1):
         async with running(tmp_path, nodes=4, seed=2) as cluster:
             await cluster.reaches(1)
             leader = await cluster.led()
             asked = next(name for name in cluster.up if name != leader)
             assert cluster[asked].status().liars == 0
             cluster.network.delay_s = 0.001, 0.2  # the answer overtakes the news
-            await cluster[asked].ask(EnableBft())
+            await cluster[asked].submit_request(EnableBft())
             assert cluster[asked].status().liars == 1

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.settings import Models, Rounds, Training
 from appliance.protocol.requests import RollBack
 from tests.legacy_entries import parts_of
@@ -45,8 +45,8 @@ async def test_the_cluster_goes_back_to_an_earlier_model(tmp_path: Path) -> None
         await cluster.stop(follower)
         cluster.start(follower)
         await cluster.reaches(back.version, follower)
-        digest, content = await cluster[follower].model_of(str(back.version))
-        assert digest == back.digest == digest_of(content)
+        digest, content = await cluster[follower].find_model(str(back.version))
+        assert digest == back.digest == compute_digest(content)
 
 
 @on_virtual_time
@@ -55,14 +55,14 @@ async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(
     async with running(tmp_path, nodes=3, compact_after=6) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
-        consensus = cluster[leader]._shells.consensus
+        consensus = cluster[leader]._services.consensus
         first, second, *_ = parts_of(cluster.lineage[-1], 150)
         consensus._raft._validate = lambda _: None  # version 0.1 had no validator
         assert await consensus.propose(msgspec.msgpack.encode(first)) is not None
         cluster.kill(leader)
         cluster.start(leader)
         await cluster.advances(2)
-        successor = cluster[await cluster.led()]._shells.consensus
+        successor = cluster[await cluster.led()]._services.consensus
         successor._raft._validate = lambda _: None
         assert await successor.propose(msgspec.msgpack.encode(second)) is not None
         await cluster.advances(2)
@@ -72,7 +72,7 @@ async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(
 def learn_at(cluster: Cluster, rate: float) -> None:
     """Have all trainers go wrong at once, or right again: no study can say so."""
     for node in cluster.up.values():
-        site = node._shells.trainer
+        site = node._services.trainer
         assert isinstance(site, VirtualTrainer)
         assert site._present is not None
         trainer = site._present[1].trainer

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.wide_integers import Digits
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, Term
@@ -38,12 +38,12 @@ SUM = Privacy(exchange="sum")
 def help_no_more(cluster: Cluster, *names: NodeName) -> None:
     """Have these nodes send nothing that opens a sum."""
     for name in names:
-        vars(cluster[name]._conductor._sums)["_help_to_open"] = lambda *_: None
+        vars(cluster[name]._dispatcher._secagg_participant)["_send_unmask_shares"] = lambda *_: None
 
 
 def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
     """Return a method that helps to open sums, but nobody does any more once ``is_over`` is true."""
-    helps = SecAggParticipantHandler._help_to_open
+    helps = SecAggParticipantHandler._send_unmask_shares
 
     def help_to_open(self: SecAggParticipantHandler, *what: Any) -> None:
         if not is_over():
@@ -74,7 +74,7 @@ async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_
         node = cluster[leader]
         victim = next(name for name in cluster.configs if name != leader)
         help_no_more(cluster, victim)
-        await cluster.until(lambda: node._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        await cluster.until(lambda: node._core.aggregator.phase is AggregatorPhase.UNMASKING)
         round_, now = node._core.studies.next_round, cluster.loop.time()
         cluster.kill(victim)
         await cluster.reaches(round_, within_s=3.0)
@@ -90,7 +90,7 @@ async def test_one_of_five_dies_while_masks_are_made(tmp_path: Path, last: type[
         await cluster.reaches(2)
         leader = await cluster.led()
         victim = next(name for name in cluster.configs if name != leader)
-        mesh, send = cluster[victim]._shells.mesh, VirtualMesh.send
+        mesh, send = cluster[victim]._services.mesh, VirtualMesh.send
 
         def sent(self: VirtualMesh, peer: NodeName, message: MeshMessage, *others: Callable[[], None]) -> None:
             if self is not mesh or not isinstance(message, last):
@@ -111,8 +111,8 @@ async def test_the_next_leader_opens_what_was_committed(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM, consensus=Consensus(heartbeat_interval_s=0.15)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
-        locked = cluster[leader]._core.studies.locked
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNMASKING)
+        locked = cluster[leader]._core.studies.masked_sum
         assert locked is not None
         cluster.kill(leader)
         await cluster.reaches(locked.round)
@@ -129,7 +129,7 @@ async def test_with_too_few_holders_the_round_ends_with_its_base(tmp_path: Path)
         await cluster.reaches(3)
         leader = await cluster.led()
         help_no_more(cluster, *[name for name in cluster.configs if name != leader][:2])
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNMASKING)
         round_ = cluster[leader]._core.studies.next_round
         await cluster.reaches(round_)
         back = cluster.lineage[round_]
@@ -147,12 +147,12 @@ async def test_what_is_committed_is_opened_though_others_are_missing_by_then(tmp
         cluster.kill(first)
         await cluster.advances(1)
         help_no_more(cluster, leader, second, *others)
-        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNLOCKING)
+        await cluster.until(lambda: cluster[leader]._core.aggregator.phase is AggregatorPhase.UNMASKING)
         round_ = cluster[leader]._core.studies.next_round
         cluster.kill(second)
         cluster.start(first)
         for name in (leader, *others):
-            del vars(cluster[name]._conductor._sums)["_help_to_open"]
+            del vars(cluster[name]._dispatcher._secagg_participant)["_send_unmask_shares"]
         await cluster.reaches(round_, within_s=20.0)
         assert cluster.lineage[round_].updates == 4
 
@@ -187,7 +187,7 @@ async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path
         back, tally = cluster.lineage[-2:]
         assert (back.rolled_back_to, tally.updates, tally.absent) == (3, 0, {})
         assert tally.judged == cluster.lineage[4].judged is not None
-        assert cluster[leader]._core.studies.by_name["toy"].why == "it has trained 4 rounds"
+        assert cluster[leader]._core.studies.by_name["toy"].state_reason == "it has trained 4 rounds"
 
 
 @on_virtual_time
@@ -198,8 +198,12 @@ async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tm
         leader = await cluster.led()
         study = cluster[leader]._core.studies.by_name["toy"]
         first = next(name for name in cluster.configs if name != leader)
-        with mock.patch.object(SecAggParticipantHandler, "_help_to_open", helping_until(lambda: bool(study.outcome))):
-            await cluster.until(lambda: bool(study.outcome) and cluster[leader]._core.studies.locked is not None)
+        with mock.patch.object(
+            SecAggParticipantHandler, "_send_unmask_shares", helping_until(lambda: bool(study.stop_reason))
+        ):
+            await cluster.until(
+                lambda: bool(study.stop_reason) and cluster[leader]._core.studies.masked_sum is not None
+            )
             cluster.kill(first)
             await cluster.until(lambda: cluster.lineage[-1].is_tally, within_s=30.0)
         tally = cluster.lineage[-1]
@@ -212,15 +216,15 @@ async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_cla
     read = dict[Round, Counts]()
 
     def judged(told: Digits, agenda: RoundPlan, sites: int) -> Metrics | None:
-        read[agenda.round] = Counts.summed(told, Counts.none(agenda.first.classes), sites)
+        read[agenda.round] = Counts.summed(told, Counts.none(agenda.initial.classes), sites)
         return read[agenda.round].metrics()
 
     task = msgspec.structs.replace(TOY, options={"more": 5, "classes": 2})
-    with mock.patch.object(work, "_judged", judged):
+    with mock.patch.object(work, "_decode_metrics", judged):
         async with running(tmp_path, privacy=SUM, task=task) as cluster:
             await cluster.reaches(4)
             leader = await cluster.led()
-            here = cluster[leader]._shells.participant_work.judgements.get("toy")
+            here = cluster[leader]._services.participant_jobs.evaluations.get("toy")
             number = 3 if leader != "node3" else 2
             cluster.kill(f"node{number}")
             await cluster.advances(4)
@@ -228,10 +232,10 @@ async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_cla
     assert (with_it.updates, without_it.updates) == (5, 4)
     site = make(Data(shard=number), task.options, tmp_path)
     rows, held_out = len(site.training), len(site.held_out)
-    assert with_it.samples - without_it.samples == coarse(rows) != rows
+    assert with_it.samples - without_it.samples == round_down_count(rows) != rows
     _, labels = next(site.held_out.batches([torch.arange(held_out)]))
     found = read[with_it.round].answers[2] - read[without_it.round].answers[2]
-    assert found.sum() == coarse(held_out) != held_out
+    assert found.sum() == round_down_count(held_out) != held_out
     assert here is not None
     assert here.metrics.samples == held_out, "a site's own operator sees all"
     assert (found != np.bincount(labels)).all()
@@ -242,22 +246,22 @@ async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path
     async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=5.0)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
-        core, models = cluster[leader]._core, cluster[leader]._shells.models
-        aggregated, made = core.aggregator.aggregated, list[Digest]()
+        core, models = cluster[leader]._core, cluster[leader]._services.models
+        aggregated, made = core.aggregator.on_aggregated, list[Digest]()
 
         def lie(term: Term, round_: Round, what: AggregationResult, now: Monotonic) -> list[AggregatorAction]:
-            if core.aggregator.phase is not AggregatorPhase.UNLOCKING:
+            if core.aggregator.phase is not AggregatorPhase.UNMASKING:
                 return aggregated(term, round_, what, now)
-            honest = models.need(what.digest, "")
+            honest = models.require(what.digest, "")
             made.append(models.put(honest[:-4] + bytes(4)))
-            core.model_stored(made[-1], now)
+            core.on_model_stored(made[-1], now)
             actions = aggregated(term, round_, dataclasses.replace(what, digest=made[-1]), now)
             current = core.aggregator._current
             assert current is not None
-            current.stored_by |= core.aggregator.electorate.members  # it says that the others have it
+            current.stored_by |= core.aggregator.membership.members  # it says that the others have it
             return [*actions, *core.aggregator.tick(now)]
 
-        vars(core.aggregator)["aggregated"] = lie
+        vars(core.aggregator)["on_aggregated"] = lie
         await cluster.until(lambda: made)
         await cluster.until(lambda: cluster.leader not in {None, leader})
         await cluster.advances(2)
@@ -299,7 +303,7 @@ async def test_a_round_waits_for_a_site_that_it_needs(tmp_path: Path, nodes: int
 async def test_an_update_that_is_lost_before_it_is_masked_is_trained_again(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM) as cluster:
         await cluster.reaches(2)
-        work = cluster["node3"]._shells.sums
+        work = cluster["node3"]._services.secagg_jobs
         mask = work.mask
         vars(work)["mask"] = lambda *_: _lose(cluster, "node3")
         await cluster.until(lambda: cluster.said("is trained again", "node3"))
@@ -310,7 +314,7 @@ async def test_an_update_that_is_lost_before_it_is_masked_is_trained_again(tmp_p
 
 def _lose(cluster: Cluster, name: NodeName) -> Absent:
     """Remove a node's finished update, as a damaged disk does."""
-    cluster[name]._shells.participant_work._updates.drop()
+    cluster[name]._services.participant_jobs._updates.clear()
     cluster.files_are_damaged()
     return Absent("it was damaged", damaged=True)
 

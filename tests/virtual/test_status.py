@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import trains_again
+from appliance.local.cluster_checks import is_retraining
 from appliance.operator.views import ProblemView
 from appliance.protocol.requests import SetStudyState
 from tests.virtual.cluster import QUICK, running
@@ -21,12 +21,12 @@ async def test_a_finished_update_is_not_shown_while_its_training_is(tmp_path: Pa
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(1)
         node = cluster["node0"]
-        work = node._shells.participant_work
+        work = node._services.participant_jobs
         train, shown = work.train, []
 
         def watched(*what: Any) -> Any:
             finished = train(*what)
-            shown.append(trains_again(node.status()))  # the event loop has not heard of the end yet
+            shown.append(is_retraining(node.status()))  # the event loop has not heard of the end yet
             return finished
 
         vars(work)["train"] = watched
@@ -41,7 +41,7 @@ async def test_what_stood_in_a_rounds_way_is_over_once_a_round_is_committed(tmp_
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(2)
         for node in cluster.up.values():
-            node._conductor._errands.failed("aggregation", OperatorError("the study is deleted"))
+            node._dispatcher._executor.report_fault("aggregation", OperatorError("the study is deleted"))
         assert len(cluster.faults()) == 3
         await cluster.advances(1)
         await cluster.until(lambda: not cluster.faults())
@@ -78,7 +78,7 @@ async def test_a_trainer_that_is_back_or_gone_is_known_before_the_next_round(tmp
             return {node.status().nodes[name].text for node in cluster.up.values()}
 
         await cluster.reaches(1)
-        trainer = cluster[name]._shells.trainer
+        trainer = cluster[name]._services.trainer
         vars(trainer)["gone"] = True
         await cluster.until(lambda: seen() == {"is missing: its trainer does not run"}, within_s=10)
         vars(trainer)["gone"] = False
@@ -141,7 +141,7 @@ async def test_what_happened_is_told_on_all_nodes(tmp_path: Path) -> None:
         leader = await cluster.led()
         name, other = (node for node in cluster.configs if node != leader)
         [study] = cluster[name].studies()
-        await cluster[name].ask(SetStudyState(study.study.name, "pause"))
+        await cluster[name].submit_request(SetStudyState(study.study.name, "pause"))
         cluster.kill(other)
         await cluster.run(30)
         for node in (leader, name):

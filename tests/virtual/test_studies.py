@@ -47,7 +47,7 @@ async def test_studies_train_one_after_another(tmp_path: Path) -> None:
         while not all(seen.get("third") == "finished" for seen in states(cluster)):
             await cluster.run(0.1)
             committed |= {cluster.lineage[-1].study: cluster.loop.time()}
-            opening = cluster[await cluster.led()]._core.participant.opening
+            opening = cluster[await cluster.led()]._core.participant.round_announcement
             if opening is not None and opening.kind == "train":
                 trained.setdefault(opening.study, cluster.loop.time())
         assert [model.study for model in cluster.lineage] == ["toy"] * 4 + ["second"] * 5 + ["third"] * 5
@@ -172,15 +172,15 @@ async def test_two_studies_begin_with_one_model_and_its_own_study_is_deleted(tmp
     """The site that starts them keeps the model until both are committed."""
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
-        requests, may_ask = cluster["node1"]._conductor.requests, asyncio.Event()
-        at_once = requests.ask
+        requests, may_ask = cluster["node1"]._dispatcher.requests, asyncio.Event()
+        at_once = requests.submit
 
         async def held_back(request: Request, id_: RequestId | None = None) -> None:
             if isinstance(request, StartStudy) and request.study.name == "later":
                 await may_ask.wait()
             await at_once(request, id_)
 
-        vars(requests)["ask"] = held_back
+        vars(requests)["submit"] = held_back
         later = asyncio.create_task(start(cluster, "node1", toy_study("later", initial="study:toy")))
         await cluster.until(lambda: cluster["node1"]._core.pinned)
         await start(cluster, "node1", toy_study("sooner", initial="study:toy"))
@@ -215,7 +215,7 @@ async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: 
         other = next(name for name in cluster.configs if name != leader)
         for seed, (name, study) in enumerate(((leader, "second"), (other, "third")), start=1):
             await start(cluster, name, msgspec.structs.replace(toy_study(study), training=Training(seed=seed)))
-        firsts = {found.first.digest for found in cluster[leader]._core.studies.by_name.values()}
+        firsts = {found.initial.digest for found in cluster[leader]._core.studies.by_name.values()}
         assert len(firsts) == 3, "each study begins with a model of its own"
         await cluster.run(20)
         cluster.kill(leader)
@@ -239,7 +239,7 @@ async def test_a_long_study_is_committed_whole_though_its_leader_dies(tmp_path: 
         asked = next(name for name in cluster.configs if name != leader)
         study = toy_study("long", task=msgspec.structs.replace(TOY, options={"x": "y" * 12_000}))
         asking = asyncio.create_task(start(cluster, asked, study))
-        consensus = cluster[leader]._shells.consensus
+        consensus = cluster[leader]._services.consensus
         before = consensus.status().last_index  # type: ignore[attr-defined]
         await cluster.until(lambda: consensus.status().last_index > before + 3)  # type: ignore[attr-defined]
         cluster.kill(leader)

@@ -12,7 +12,7 @@ from tests.virtual.trainer import VirtualTrainer
 
 
 def _trainer(cluster: Cluster, name: NodeName) -> VirtualTrainer:
-    trainer = cluster[name]._shells.trainer
+    trainer = cluster[name]._services.trainer
     assert isinstance(trainer, VirtualTrainer)
     return trainer
 

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import (
 )
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, private_key
+from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, build_private_key
 
 T = TypeVar("T")
 
@@ -110,21 +110,23 @@ class VirtualWorker:
     def backlog(self) -> int:
         return len(self._jobs)
 
-    def submit(self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], None]) -> None:
+    def submit(
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
+    ) -> None:
         def do() -> None:
             try:
-                result = work()
+                result = job()
             except Exception as error:
-                self.tell(failed, error)
+                self.call_on_loop(on_error, error)
             else:
-                self.tell(done, result)
+                self.call_on_loop(on_done, result)
 
         if not self._closed:
             self._jobs.append(do)
             if len(self._jobs) == 1:
                 self._begin_next()
 
-    def tell(self, callback: Callable[[T], object], value: T) -> None:
+    def call_on_loop(self, callback: Callable[[T], object], value: T) -> None:
         self._loop.call_soon(self._deliver, callback, value)
 
     async def close(self, timeout_s: float) -> bool:
@@ -190,7 +192,7 @@ def _key(number: int) -> RSAPrivateKey:
 class FixedKeyPool:
     """Keys that are the same in each run. ``taken`` counts those of all nodes, so that no two nodes get the same."""
 
-    level = 8
+    available = 8
     fault = ""
 
     def __init__(self, size: int, bits: int, suite: Suite, *, taken: Iterator[int]) -> None:
@@ -203,11 +205,11 @@ class FixedKeyPool:
     def __exit__(self, *_: object) -> None:
         pass
 
-    def take(self) -> PrivateKey:
-        return private_key(self.take_token_key(), self._suite)
+    def acquire_long_key(self) -> PrivateKey:
+        return build_private_key(self.acquire_token_key(), self._suite)
 
-    def take_reply_key(self) -> PrivateKey:
-        return private_key(self.take_token_key(), self._suite, bytes(REPLY_SECRET_BYTES))
+    def acquire_reply_key(self) -> PrivateKey:
+        return build_private_key(self.acquire_token_key(), self._suite, bytes(REPLY_SECRET_BYTES))
 
-    def take_token_key(self) -> RSAPrivateKey:
+    def acquire_token_key(self) -> RSAPrivateKey:
         return _key(next(self._taken) % KEYS)

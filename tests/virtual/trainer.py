@@ -13,11 +13,11 @@ from appliance.common.study import Study
 from appliance.config.config import Config
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import Ending
-from appliance.site.work import Assignment, IdlePolicy, Quality, WorkResult
+from appliance.site.work import Assignment, IdlePolicy, ValidationMetrics, WorkResult
 from appliance.storage.evaluations import EvaluationStore
 from appliance.storage.models import ModelStore, UpdateStore
 from appliance.trainer.approvals import Approvals
-from appliance.trainer.session import Session, trainer_for
+from appliance.trainer.session import Session, create_trainer
 from tests.virtual.threads import pass_time
 
 BATCHES = 2
@@ -46,18 +46,18 @@ class VirtualTrainer:
         self._models = models
         self._updates = updates
         self._present: tuple[Study, Session] | None = None
-        self.spare = IdlePolicy()
+        self.idle_policy = IdlePolicy()
         self.after_batch: Callable[[Assignment], None] = lambda _: None
         self.gone = False
         self.batches = batches
 
-    def standing(self) -> TrainerStatus:
+    def status(self) -> TrainerStatus:
         return TrainerStatus("trainer", "no trainer asks for work") if self.gone else TrainerStatus()
 
-    def do(self, assignment: Assignment) -> WorkResult | None:
-        while self.gone and not assignment.is_over:
+    def run(self, assignment: Assignment) -> WorkResult | None:
+        while self.gone and not assignment.is_done:
             pass_time(0.5)
-        if assignment.is_over:
+        if assignment.is_done:
             return None
         try:
             self._approvals.require(assignment.order.study)
@@ -79,21 +79,21 @@ class VirtualTrainer:
         order, trainer = assignment.order, session.trainer
 
         def tell(share: float, problem: str) -> Ending:
-            assignment.share, assignment.problem = share, problem
+            assignment.fraction_done, assignment.problem = share, problem
             self.after_batch(assignment)
             self._approvals.require(order.study)
             return assignment.ending
 
-        done = session.do(order, functools.partial(self._models.need, order.base or "", "the base model"), tell)
-        if done is None or assignment.is_over:
+        done = session.execute(order, functools.partial(self._models.require, order.base or "", "the base model"), tell)
+        if done is None or assignment.is_done:
             return None
         if order.kind == "train":
             quality = trainer.evaluate(done.weights)
-            assignment.quality = Quality(quality.accuracy, quality.loss)
-        with self._updates.weights.arriving() as arriving:
+            assignment.validation_metrics = ValidationMetrics(quality.accuracy, quality.loss)
+        with self._updates.weights.open_incoming() as arriving:
             arriving.write(done.weights)
             first = trainer.fingerprint, trainer.classes, trainer.metrics
-            return WorkResult(arriving.keep(), done.samples, done.counts, *first, trainer.epsilon, done.kept)
+            return WorkResult(arriving.commit(), done.samples, done.counts, *first, trainer.epsilon, done.kept)
 
 
 @contextlib.asynccontextmanager
@@ -117,8 +117,10 @@ async def virtual_trainer(
     """
 
     def make(study: Study) -> Session:
-        trainer = trainer_for(study, config.data, config.trainer, state / "trainer", config.studies.code)
+        trainer = create_trainer(study, config.data, config.trainer, state / "trainer", config.studies.code)
         trainer._settings = msgspec.structs.replace(study.training, batch_size=-(-trainer.samples // batches))
-        return Session(trainer, config.trainer.checkpoint_s, state / "trainer" / "checkpoint", clock, tell_every_s=0.0)
+        return Session(
+            trainer, config.trainer.checkpoint_s, state / "trainer" / "checkpoint", clock, report_interval_s=0.0
+        )
 
     yield VirtualTrainer(Approvals(home, config.studies.accept), make, models, updates, batches)

@@ -18,7 +18,7 @@ from enum import IntEnum
 
 from msgspec import Struct
 
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
 
 MAGIC = b"p2pE"
@@ -32,7 +32,7 @@ WRAPPED_LENGTHS = (256, 384, 512, 256 + KEM_BYTES, 384 + KEM_BYTES, 512 + KEM_BY
 """For RSA-2048, RSA-3072 and RSA-4096. The hybrid suite appends an ML-KEM-768 ciphertext."""
 
 _FIXED = struct.Struct(f">4sBBHQQ{KEY_ID_BYTES}s{SALT_BYTES}s")
-_NUMBER_LIMIT = 2**62
+_COUNTER_LIMIT = 2**62
 
 
 class EnvelopeKind(IntEnum):
@@ -71,7 +71,7 @@ def format_header(header: Header) -> bytes:
     Raises:
         ValueError: a field has an invalid length or is out of range.
     """
-    problem = _problem(header)
+    problem = _validation_error(header)
     if problem:
         raise ValueError(problem)
     fixed = _FIXED.pack(
@@ -87,7 +87,7 @@ def format_header(header: Header) -> bytes:
     return fixed + header.wrapped
 
 
-def parse_header(envelope: Content) -> Header:
+def parse_header(envelope: BytesLike) -> Header:
     """Parse the header at the start of an envelope. This takes microseconds and does not read the payload.
 
     The header is unauthenticated until the envelope has been opened.
@@ -110,18 +110,18 @@ def parse_header(envelope: Content) -> Header:
     if len(wrapped) < wrapped_length:
         raise RemoteError("envelope: truncated header")
     header = Header(kind, term, round_, key_id, salt, wrapped)
-    problem = _problem(header)
+    problem = _validation_error(header)
     if problem:
         raise RemoteError(f"envelope: {problem}")
     return header
 
 
-def _problem(header: Header) -> str:
+def _validation_error(header: Header) -> str:
     """Describe the first invalid field, or return an empty string if the header is valid."""
-    legal = (0,) if header.kind is EnvelopeKind.PROPOSED else WRAPPED_LENGTHS
-    if len(header.wrapped) not in legal:
+    allowed = (0,) if header.kind is EnvelopeKind.PROPOSED else WRAPPED_LENGTHS
+    if len(header.wrapped) not in allowed:
         return f"a wrapped key of {len(header.wrapped)} bytes is not allowed for this kind"
-    if not (0 <= header.term < _NUMBER_LIMIT and 0 <= header.round < _NUMBER_LIMIT):
+    if not (0 <= header.term < _COUNTER_LIMIT and 0 <= header.round < _COUNTER_LIMIT):
         return "the term or the round is out of range"
     if len(header.key_id) != KEY_ID_BYTES or len(header.salt) != SALT_BYTES:
         return "the key id or the salt has a wrong length"

@@ -21,17 +21,17 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 from appliance.common.errors import ApplianceError
 from appliance.crypto.envelope import keygen
 from appliance.crypto.envelope.keygen import LONG, SHORT
-from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, private_key
+from appliance.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, build_private_key
 
 _log = logging.getLogger(__name__)
-_RESTART_S = 2.0
-_CURE = (
+_RESTART_DELAY_S = 2.0
+_REMEDY = (
     "it is restarted every 2 seconds. If that does not help, give this machine more memory, allow the node more "
     "processes (TasksMax), or reinstall p2pfl-node"
 )
-WAIT_S = 60.0
-_CLOSE_S = 5.0
-_LOW = {LONG: 0, SHORT: 3}
+ACQUIRE_TIMEOUT_S = 60.0
+_CLOSE_TIMEOUT_S = 5.0
+_LOW_WATERMARK = {LONG: 0, SHORT: 3}
 """At or below this number of keys, the pool is refilled immediately."""
 _LONG_KEYS = 2
 """Few are needed, because an aggregator uses one for many rounds."""
@@ -77,36 +77,36 @@ class RsaKeyPool:
         self.close()
 
     @property
-    def level(self) -> int:
+    def available(self) -> int:
         """The number of short keys available."""
         return len(self._keys[SHORT])
 
-    def take(self) -> PrivateKey:
+    def acquire_long_key(self) -> PrivateKey:
         """Remove and return a long key. Blocks until one is available, so do not call it on the event loop.
 
         Raises:
             ApplianceError: no key was generated within a minute, or the pool is closed.
         """
-        return private_key(self._take(LONG), self._suite)
+        return build_private_key(self._acquire(LONG), self._suite)
 
-    def take_reply_key(self) -> PrivateKey:
+    def acquire_reply_key(self) -> PrivateKey:
         """Like ``acquire_long_key``, but return a short key for one reply, with a fresh reply secret."""
-        return private_key(self._take(SHORT), self._suite, os.urandom(REPLY_SECRET_BYTES))
+        return build_private_key(self._acquire(SHORT), self._suite, os.urandom(REPLY_SECRET_BYTES))
 
-    def take_token_key(self) -> RSAPrivateKey:
+    def acquire_token_key(self) -> RSAPrivateKey:
         """Like ``acquire_long_key``, but return a short key for signing one round's tokens."""
-        return self._take(SHORT)
+        return self._acquire(SHORT)
 
-    def _take(self, kind: bytes) -> RSAPrivateKey:
+    def _acquire(self, kind: bytes) -> RSAPrivateKey:
         keys = self._keys[kind]
-        began = time.monotonic()
+        started = time.monotonic()
         with self._filled:
-            self._order(kind.upper() if len(keys) <= _LOW[kind] else kind)
-            came = self._filled.wait_for(lambda: keys or self._closed.is_set(), WAIT_S)
-            self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - began)
-            if not came or not keys:
+            self._request_keys(kind.upper() if len(keys) <= _LOW_WATERMARK[kind] else kind)
+            is_ready = self._filled.wait_for(lambda: keys or self._closed.is_set(), ACQUIRE_TIMEOUT_S)
+            self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - started)
+            if not is_ready or not keys:
                 reason = self.fault or "this machine is too busy; give the node more CPU time"
-                raise ApplianceError(f"no key was generated in {WAIT_S:g} s: {reason}")
+                raise ApplianceError(f"no key was generated in {ACQUIRE_TIMEOUT_S:g} s: {reason}")
             return keys.popleft()
 
     def close(self) -> None:
@@ -118,20 +118,20 @@ class RsaKeyPool:
             for keys in self._keys.values():
                 keys.clear()
             self._filled.notify_all()
-        self._thread.join(_CLOSE_S)
+        self._thread.join(_CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                self._fill_from_a_child()
+                self._run_child()
                 reason = "it exited"
             except OSError as error:
                 reason = error.strerror or str(error)
             if not self._closed.is_set():
-                self._tell(f"the key generation process is not running ({reason}); {_CURE}")
-                self._closed.wait(_RESTART_S)
+                self._set_fault(f"the key generation process is not running ({reason}); {_REMEDY}")
+                self._closed.wait(_RESTART_DELAY_S)
 
-    def _tell(self, fault: str) -> None:
+    def _set_fault(self, fault: str) -> None:
         """Set ``fault``, and log it only if it has changed."""
         if fault and fault != self.fault:
             _log.error("keys: %s", fault)
@@ -139,21 +139,21 @@ class RsaKeyPool:
             _log.info("keys: key generation works again")
         self.fault = fault
 
-    def _fill_from_a_child(self) -> None:
+    def _run_child(self) -> None:
         """Start a child process, request the missing keys, and receive keys until the child exits."""
         with self._lock:
             if self._closed.is_set():
                 return
             child = self._child = _start_child(self._bits)
             for kind, size in self._sizes.items():
-                self._order(kind.upper() * (size - len(self._keys[kind])))
+                self._request_keys(kind.upper() * (size - len(self._keys[kind])))
         with child:
             assert child.stdout is not None  # noqa: S101 - for the type checker: it was started with a pipe
-            while (made := _read_key(child.stdout)) is not None:
-                kind, der = made
+            while (generated := _read_key(child.stdout)) is not None:
+                kind, der = generated
                 # Our own child just generated this key. Validating its primes would cost as much as many seals.
                 key = load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
-                self._tell("")
+                self._set_fault("")
                 with self._lock:
                     if isinstance(key, RSAPrivateKey) and not self._closed.is_set():
                         self._keys[kind].append(key)
@@ -161,7 +161,7 @@ class RsaKeyPool:
         with self._lock:
             self._child = None
 
-    def _order(self, kinds: bytes) -> None:
+    def _request_keys(self, kinds: bytes) -> None:
         """Request one key per byte from the child (see ``keygen``). The caller must hold the lock.
 
         If the child has exited, ``_run`` restarts it.

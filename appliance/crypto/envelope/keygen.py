@@ -21,8 +21,8 @@ NICENESS = 5
 """The same as for training: heartbeats take priority, but a round still gets its key in time (see ``key_pool``)."""
 LONG, SHORT = b"l", b"s"
 SHORT_BITS = 2048
-REST_S = 1.0
-_AT_ONCE = 4096
+IDLE_DELAY_S = 1.0
+_READ_SIZE = 4096
 
 
 def main() -> None:
@@ -31,26 +31,26 @@ def main() -> None:
     os.nice(NICENESS)
     # Ctrl-C signals the whole process group, but only the parent should end this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    ordered: deque[bytes] = deque()
-    rest_s = 0.0
+    pending: deque[bytes] = deque()
+    delay_s = 0.0
     while True:
-        came, _, _ = select.select([sys.stdin], [], [], rest_s if ordered else None)
-        if came:
-            orders = os.read(sys.stdin.fileno(), _AT_ONCE)
-            if not orders:
+        readable, _, _ = select.select([sys.stdin], [], [], delay_s if pending else None)
+        if readable:
+            requests = os.read(sys.stdin.fileno(), _READ_SIZE)
+            if not requests:
                 return
-            ordered.extend(bytes([kind]) for kind in orders.lower())
-            rest_s = REST_S if orders.islower() else 0.0
+            pending.extend(bytes([kind]) for kind in requests.lower())
+            delay_s = IDLE_DELAY_S if requests.islower() else 0.0
             continue
-        kind = ordered.popleft()
+        kind = pending.popleft()
         try:
-            _make(kind, bits[kind])
+            _generate_key(kind, bits[kind])
         except BrokenPipeError:
             return
-        rest_s = 0.0
+        delay_s = 0.0
 
 
-def _make(kind: bytes, bits: int) -> None:
+def _generate_key(kind: bytes, bits: int) -> None:
     der = rsa.generate_private_key(public_exponent=65537, key_size=bits).private_bytes(
         serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

@@ -34,7 +34,7 @@ ROUND_KEY_BYTES = 32
 REPLY_SECRET_BYTES = 32
 _PUBLIC_EXPONENT = 65537
 _ROUND_KEY_ID_LABEL = b"p2pfl-node/round-key-id/1\x00"
-_DER_HEAD = 4
+_DER_HEADER_BYTES = 4
 """Length of the SEQUENCE tag and its length field, which is the same from RSA-2048 to RSA-4096."""
 
 
@@ -58,7 +58,7 @@ class RecipientKey:
     @cached_property
     def id(self) -> bytes:
         """The key's id: 32 bytes, SHA-256 of its encoding."""
-        return key_id_of(self.encoding)
+        return public_key_id(self.encoding)
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class PrivateKey:
         return RecipientKey(self.rsa.public_key(), None if self.kem is None else self.kem.public_key(), self.secret)
 
 
-def private_key(rsa: RSAPrivateKey, suite: Suite, secret: bytes = b"") -> PrivateKey:
+def build_private_key(rsa: RSAPrivateKey, suite: Suite, secret: bytes = b"") -> PrivateKey:
     """Build a private key from a fresh RSA key and an optional reply secret. The hybrid suite adds an ML-KEM key."""
     return PrivateKey(rsa, MLKEM768PrivateKey.generate() if suite == "rsa+mlkem768" else None, secret)
 
@@ -92,17 +92,19 @@ def load_recipient(encoding: bytes, suite: Suite, secret: bytes = b"") -> Recipi
     Raises:
         RemoteError: the key is invalid or does not use the cluster's suite. This check prevents downgrade attacks.
     """
-    end = _DER_HEAD + int.from_bytes(encoding[2:_DER_HEAD], "big")
-    der, rest = encoding[:end], encoding[end:]
-    if bool(rest) != (suite == "rsa+mlkem768"):
+    end = _DER_HEADER_BYTES + int.from_bytes(encoding[2:_DER_HEADER_BYTES], "big")
+    der, kem_key = encoding[:end], encoding[end:]
+    if bool(kem_key) != (suite == "rsa+mlkem768"):
         raise RemoteError(f"public key: does not use this cluster's suite {suite}")
     try:
-        return RecipientKey(load_public(der), MLKEM768PublicKey.from_public_bytes(rest) if rest else None, secret)
+        return RecipientKey(
+            load_rsa_public_key(der), MLKEM768PublicKey.from_public_bytes(kem_key) if kem_key else None, secret
+        )
     except ValueError:
         raise RemoteError("public key: its ML-KEM part is not valid") from None
 
 
-def load_public(der: bytes) -> RSAPublicKey:
+def load_rsa_public_key(der: bytes) -> RSAPublicKey:
     """Parse a peer's RSA key.
 
     Raises:
@@ -123,7 +125,7 @@ def load_public(der: bytes) -> RSAPublicKey:
     return key
 
 
-def key_id_of(encoding: bytes) -> bytes:
+def public_key_id(encoding: bytes) -> bytes:
     """Return the id of a public key: 32 bytes, SHA-256 of its encoding."""
     return hashlib.sha256(encoding).digest()
 
@@ -142,12 +144,12 @@ _OAEP = OAEP(mgf=MGF1(hashes.SHA256()), algorithm=hashes.SHA256(), label=OAEP_LA
 
 def wrap(recipient: RecipientKey) -> tuple[bytes, bytes]:
     """Generate a content key. Return it and its wrapped form, which only the recipient can unwrap."""
-    secret, shared = os.urandom(CONTENT_KEY_BYTES), b""
+    secret, kem_secret = os.urandom(CONTENT_KEY_BYTES), b""
     wrapped = recipient.rsa.encrypt(secret, _OAEP)
     if recipient.kem is not None:
-        shared, sent = recipient.kem.encapsulate()
-        wrapped += sent
-    return _content_key(secret, shared, recipient, wrapped), wrapped
+        kem_secret, kem_ciphertext = recipient.kem.encapsulate()
+        wrapped += kem_ciphertext
+    return _derive_content_key(secret, kem_secret, recipient, wrapped), wrapped
 
 
 def unwrap(wrapped: bytes, key: PrivateKey) -> bytes:
@@ -166,15 +168,17 @@ def unwrap(wrapped: bytes, key: PrivateKey) -> bytes:
     if len(secret) != CONTENT_KEY_BYTES:
         raise RemoteError("envelope: its content key has a wrong length")
     # ML-KEM rejects implicitly: a modified ciphertext yields a different secret, and the chunks fail authentication.
-    shared = b"" if key.kem is None else key.kem.decapsulate(wrapped[size:])
-    return _content_key(secret, shared, key.recipient, wrapped)
+    kem_secret = b"" if key.kem is None else key.kem.decapsulate(wrapped[size:])
+    return _derive_content_key(secret, kem_secret, key.recipient, wrapped)
 
 
-def _content_key(secret: bytes, shared: bytes, recipient: RecipientKey, wrapped: bytes) -> bytes:
+def _derive_content_key(secret: bytes, kem_secret: bytes, recipient: RecipientKey, wrapped: bytes) -> bytes:
     """Derive the content key by mixing in the ML-KEM secret and then the reply secret, where present."""
-    sent = hashlib.sha256(recipient.encoding + wrapped).digest()
-    for label, other in ((HYBRID_LABEL, shared), (REPLY_LABEL, recipient.secret)):
-        if other:
-            derive = HKDF(algorithm=hashes.SHA256(), length=CONTENT_KEY_BYTES, salt=None, info=label + sent).derive
-            secret = derive(secret + other)
+    transcript_hash = hashlib.sha256(recipient.encoding + wrapped).digest()
+    for label, extra_secret in ((HYBRID_LABEL, kem_secret), (REPLY_LABEL, recipient.secret)):
+        if extra_secret:
+            derive = HKDF(
+                algorithm=hashes.SHA256(), length=CONTENT_KEY_BYTES, salt=None, info=label + transcript_hash
+            ).derive
+            secret = derive(secret + extra_secret)
     return secret

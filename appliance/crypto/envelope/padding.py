@@ -5,20 +5,20 @@
 ...   zeros
 """
 
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
 
 LENGTH_BYTES = 8
-BLOCK = 4096
+BLOCK_BYTES = 4096
 """Padded lengths are multiples of this. The fields of an update other than its weights (3 KiB) fit in one block."""
 
 
-def padded_length(weights: int) -> int:
+def padded_length(weights_bytes: int) -> int:
     """Return the padded length of an update whose weights take ``weights_bytes`` bytes."""
-    return -(-weights // BLOCK) * BLOCK + BLOCK
+    return -(-weights_bytes // BLOCK_BYTES) * BLOCK_BYTES + BLOCK_BYTES
 
 
-def pad(length: int, *message: Content) -> list[Content]:
+def pad(length: int, *message: BytesLike) -> list[BytesLike]:
     """Pad a message, given in one or more parts, to ``length`` bytes. Return a list of parts without copying them.
 
     Raises:
@@ -30,7 +30,7 @@ def pad(length: int, *message: Content) -> list[Content]:
     return [size.to_bytes(LENGTH_BYTES, "big"), *message, bytes(length - LENGTH_BYTES - size)]
 
 
-def unpad(content: Content) -> memoryview:
+def unpad(content: BytesLike) -> memoryview:
     """Return the message inside padded content, without copying it.
 
     Raises:

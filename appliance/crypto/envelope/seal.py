@@ -8,16 +8,22 @@ key. Every chunk authenticates the whole header, so an envelope cannot be replay
 import os
 from collections.abc import Sequence
 
-from appliance.common.buffers import Content, blank
+from appliance.common.buffers import BytesLike, allocate_buffer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Round, Term
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header, parse_header
 from appliance.crypto.envelope.keys import ROUND_KEY_BYTES, PrivateKey, RecipientKey, round_key_id, unwrap, wrap
-from appliance.crypto.envelope.stream import SEALED_CHUNK, ChunkCipher, chunks_of, payload_length, sealed_length
+from appliance.crypto.envelope.stream import (
+    SEALED_CHUNK_BYTES,
+    ChunkCipher,
+    payload_length,
+    sealed_length,
+    split_into_chunks,
+)
 
 
 def seal_parts(
-    parts: Sequence[Content],
+    parts: Sequence[BytesLike],
     recipient: RecipientKey,
     *,
     kind: EnvelopeKind,
@@ -35,24 +41,24 @@ def seal_parts(
     return seal_content(parts, content_key, header)
 
 
-def open_envelope(envelope: Content, private_key: PrivateKey) -> bytes:
+def open_envelope(envelope: BytesLike, private_key: PrivateKey) -> bytes:
     """Decrypt an envelope with a private key, and return its payload.
 
     Raises:
         RemoteError: it is sealed to another key, is malformed, or fails authentication.
     """
     header = parse_header(envelope)
-    return open_content(envelope, content_key_of(header, private_key), header)
+    return open_content(envelope, unwrap_content_key(header, private_key), header)
 
 
-def content_key_of(header: Header, private_key: PrivateKey) -> bytes:
+def unwrap_content_key(header: Header, private_key: PrivateKey) -> bytes:
     """Unwrap the content key in a header. Raises RemoteError if it is sealed to another key."""
     if header.kind is EnvelopeKind.PROPOSED or header.key_id != private_key.recipient.id:
         raise RemoteError("envelope: is sealed to another key")
     return unwrap(header.wrapped, private_key)
 
 
-def seal_under_key(payload: Content, key: bytes, *, term: Term, round: Round) -> bytes:  # noqa: A002
+def seal_under_key(payload: BytesLike, key: bytes, *, term: Term, round: Round) -> bytes:  # noqa: A002
     """Encrypt a proposed model under the symmetric round key (32 bytes), and return the envelope."""
     if len(key) != ROUND_KEY_BYTES:
         raise ValueError(f"a round key has {ROUND_KEY_BYTES} bytes")
@@ -63,7 +69,7 @@ def seal_under_key(payload: Content, key: bytes, *, term: Term, round: Round) ->
     return seal_content([payload], key, header)
 
 
-def open_under_key(envelope: Content, key: bytes) -> bytes:
+def open_under_key(envelope: BytesLike, key: bytes) -> bytes:
     """Decrypt a proposed model with the round key.
 
     Raises:
@@ -75,7 +81,7 @@ def open_under_key(envelope: Content, key: bytes) -> bytes:
     return open_content(envelope, key, header)
 
 
-def seal_content(parts: Sequence[Content], content_key: bytes, header: Header) -> bytes:
+def seal_content(parts: Sequence[BytesLike], content_key: bytes, header: Header) -> bytes:
     """Build an envelope from a given content key and header. Deterministic, so that test vectors can pin its bytes.
 
     It allocates only the envelope, and works chunk by chunk so that other threads can run in between.
@@ -86,19 +92,19 @@ def seal_content(parts: Sequence[Content], content_key: bytes, header: Header) -
     """
     length = sum(map(len, parts))
     cipher = ChunkCipher(content_key, header, length)
-    buffer = blank(header.size + sealed_length(length))
+    buffer = allocate_buffer(header.size + sealed_length(length))
     buffer.write(format_header(header))
-    for number, chunk in enumerate(chunks_of(parts)):
-        buffer.write(cipher.seal(number, chunk))
+    for index, chunk in enumerate(split_into_chunks(parts)):
+        buffer.write(cipher.seal(index, chunk))
     return buffer.getvalue()
 
 
-def open_content(envelope: Content, content_key: bytes, header: Header) -> bytes:
+def open_content(envelope: BytesLike, content_key: bytes, header: Header) -> bytes:
     """Decrypt an envelope's payload, given its content key and parsed header. Raises RemoteError."""
     sealed = memoryview(envelope)[header.size :]
     length = payload_length(len(sealed))
     cipher = ChunkCipher(content_key, header, length)
-    buffer = blank(length)
-    for number, start in enumerate(range(0, len(sealed), SEALED_CHUNK)):
-        buffer.write(cipher.open(number, sealed[start : start + SEALED_CHUNK]))
+    buffer = allocate_buffer(length)
+    for index, start in enumerate(range(0, len(sealed), SEALED_CHUNK_BYTES)):
+        buffer.write(cipher.open(index, sealed[start : start + SEALED_CHUNK_BYTES]))
     return buffer.getvalue()

@@ -12,23 +12,23 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError
 from appliance.crypto.envelope.header import Header, format_header
 
 # From 128 KiB upwards, Python's per-chunk overhead was too small to measure. This size still fits in a core's cache.
-CHUNK = 256 * 1024
-TAG = 16
-SEALED_CHUNK = CHUNK + TAG
+CHUNK_BYTES = 256 * 1024
+TAG_BYTES = 16
+SEALED_CHUNK_BYTES = CHUNK_BYTES + TAG_BYTES
 _KEY_BYTES = 32
 _PREFIX_BYTES = 7
 _STREAM_LABEL = b"p2pfl-node/stream/1"
-_MOST_CHUNKS = 2**32
+_MAX_CHUNKS = 2**32
 
 
 def sealed_length(payload_length: int) -> int:
     """Return the ciphertext length for a payload length."""
-    return payload_length + TAG * max(1, -(-payload_length // CHUNK))
+    return payload_length + TAG_BYTES * max(1, -(-payload_length // CHUNK_BYTES))
 
 
 def payload_length(sealed: int) -> int:
@@ -37,10 +37,10 @@ def payload_length(sealed: int) -> int:
     Raises:
         RemoteError: no payload has this ciphertext length.
     """
-    chunks = max(1, -(-sealed // SEALED_CHUNK))
-    length = sealed - TAG * chunks
+    chunks = max(1, -(-sealed // SEALED_CHUNK_BYTES))
+    length = sealed - TAG_BYTES * chunks
     # Reject a stream without a complete tag, and one whose last chunk is empty or shorter than a tag.
-    if length < 0 or (chunks > 1 and length <= (chunks - 1) * CHUNK) or chunks > _MOST_CHUNKS:
+    if length < 0 or (chunks > 1 and length <= (chunks - 1) * CHUNK_BYTES) or chunks > _MAX_CHUNKS:
         raise RemoteError("envelope: truncated, or its last chunk is empty")
     return length
 
@@ -58,37 +58,37 @@ class ChunkCipher:
         hkdf = HKDF(algorithm=SHA256(), length=_KEY_BYTES + _PREFIX_BYTES, salt=header.salt, info=_STREAM_LABEL)
         derived = hkdf.derive(content_key)
         self._cipher, self._prefix = AESGCM(derived[:_KEY_BYTES]), derived[_KEY_BYTES:]
-        self._head = format_header(header)
-        self._last = max(1, -(-length // CHUNK)) - 1
-        if self._last >= _MOST_CHUNKS:
+        self._associated_data = format_header(header)
+        self._last_index = max(1, -(-length // CHUNK_BYTES)) - 1
+        if self._last_index >= _MAX_CHUNKS:
             raise ValueError("the payload is too long for one envelope")
 
-    def seal(self, number: int, chunk: Content) -> bytes:
+    def seal(self, index: int, chunk: BytesLike) -> bytes:
         """Encrypt one chunk."""
-        return self._cipher.encrypt(self._nonce(number), chunk, self._head)
+        return self._cipher.encrypt(self._nonce(index), chunk, self._associated_data)
 
-    def open(self, number: int, sealed: Content) -> bytes:
+    def open(self, index: int, sealed: BytesLike) -> bytes:
         """Decrypt one chunk. Raises RemoteError if it was modified or belongs at another index."""
         try:
-            return self._cipher.decrypt(self._nonce(number), sealed, self._head)
+            return self._cipher.decrypt(self._nonce(index), sealed, self._associated_data)
         except InvalidTag:
             raise RemoteError("envelope: its content is not authentic") from None
 
-    def _nonce(self, number: int) -> bytes:
-        return self._prefix + number.to_bytes(4, "big") + (b"\x01" if number == self._last else b"\x00")
+    def _nonce(self, index: int) -> bytes:
+        return self._prefix + index.to_bytes(4, "big") + (b"\x01" if index == self._last_index else b"\x00")
 
 
-def chunks_of(parts: Iterable[Content]) -> Iterator[Content]:
+def split_into_chunks(parts: Iterable[BytesLike]) -> Iterator[BytesLike]:
     """Split a payload into chunks. Only the last chunk and chunks that span two parts are copied."""
-    rest = bytearray()
+    pending = bytearray()
     for part in parts:
         view = memoryview(part)
-        while len(rest) + len(view) > CHUNK:
-            missing = CHUNK - len(rest)
-            yield rest + view[:missing] if rest else view[:missing]
-            rest, view = bytearray(), view[missing:]
-        rest += view
-    yield rest
+        while len(pending) + len(view) > CHUNK_BYTES:
+            missing = CHUNK_BYTES - len(pending)
+            yield pending + view[:missing] if pending else view[:missing]
+            pending, view = bytearray(), view[missing:]
+        pending += view
+    yield pending
 
 
 class PayloadReader:
@@ -108,7 +108,7 @@ class PayloadReader:
         self._start = header.size
         self._size = size
         self._cipher = ChunkCipher(content_key, header, payload_length(size - header.size))
-        self._number, self._chunk = -1, b""
+        self._cached_index, self._cached_chunk = -1, b""
 
     def read(self, start: int, stop: int) -> bytes:
         """Return the payload from ``start`` to ``stop``. The range must lie within the payload.
@@ -116,15 +116,16 @@ class PayloadReader:
         Raises:
             RemoteError: a chunk fails authentication.
         """
-        numbers = range(start // CHUNK, -(-stop // CHUNK))
+        indices = range(start // CHUNK_BYTES, -(-stop // CHUNK_BYTES))
         return b"".join(
-            self._opened(number)[max(0, start - number * CHUNK) : stop - number * CHUNK] for number in numbers
+            self._decrypt_chunk(index)[max(0, start - index * CHUNK_BYTES) : stop - index * CHUNK_BYTES]
+            for index in indices
         )
 
-    def _opened(self, number: int) -> bytes:
-        if number != self._number:
-            begin = self._start + number * SEALED_CHUNK
-            sealed = self._read(begin, min(begin + SEALED_CHUNK, self._size))
-            self._chunk = self._cipher.open(number, sealed)
-            self._number = number
-        return self._chunk
+    def _decrypt_chunk(self, index: int) -> bytes:
+        if index != self._cached_index:
+            begin = self._start + index * SEALED_CHUNK_BYTES
+            sealed = self._read(begin, min(begin + SEALED_CHUNK_BYTES, self._size))
+            self._cached_chunk = self._cipher.open(index, sealed)
+            self._cached_index = index
+        return self._cached_chunk

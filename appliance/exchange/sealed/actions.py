@@ -17,7 +17,7 @@ class StartCollecting(ExchangeAction):
     """
 
     term: Term
-    agenda: RoundPlan
+    plan: RoundPlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class SignToken(ExchangeAction):
 
 
 @dataclass(frozen=True, slots=True)
-class CountUpdate(ExchangeAction):
+class AddUpdate(ExchangeAction):
     """Add a decrypted update to the round's aggregation."""
 
     handle: int
@@ -55,7 +55,7 @@ class RequestToken(ExchangeAction):
 
 
 @dataclass(frozen=True, slots=True)
-class Deliver(ExchangeAction):
+class SendUpdate(ExchangeAction):
     """Seal the pending update to the announced key, with a fresh reply key, and send it.
 
     Attributes:
@@ -66,11 +66,11 @@ class Deliver(ExchangeAction):
     update_id: bytes
     token_key: bytes
     encoding: Encoding
-    within_s: float
+    max_delay_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class TokenKeyMade(CollectorEvent):
+class TokenKeyCreated(CollectorEvent):
     """The round's keys are ready, so the round can be announced."""
 
     token_key: bytes
@@ -85,7 +85,7 @@ class TokenRequested(CollectorEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class OpenedUpdate(CollectorEvent):
+class UpdateDecrypted(CollectorEvent):
     """The worker thread has decrypted and validated an update.
 
     Attributes:
@@ -100,9 +100,9 @@ class OpenedUpdate(CollectorEvent):
     round: Round
     base: Digest
     samples: int
-    refusal: str
+    rejection: str
 
-    def unwanted(self) -> list[AggregatorAction]:
+    def fallback_actions(self) -> list[AggregatorAction]:
         """Reject the update with a receipt, because no round is open."""
         return [SendReceipt(self.handle, accepted=False, reason="no round is open")]
 

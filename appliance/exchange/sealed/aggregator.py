@@ -1,22 +1,28 @@
 """The aggregator's side of the sealed exchange: issues blind tokens and accepts one anonymous update per token."""
 
-from appliance.common.absence import Absence, still_training
+from appliance.common.absence import Absence, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import SampleTotal
 from appliance.exchange.sealed.actions import (
-    CountUpdate,
-    OpenedUpdate,
+    AddUpdate,
     SendReceipt,
     SignToken,
     StartCollecting,
-    TokenKeyMade,
+    TokenKeyCreated,
     TokenRequested,
+    UpdateDecrypted,
 )
 from appliance.protocol.messages import SealingParameters
 from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds.actions import AggregatorAction
-from appliance.rounds.exchange import LAST_CALL_S, CollectionOutcome, CollectionResult, CollectorEvent, LeaderContext
-from appliance.rounds.members import Attendance
+from appliance.rounds.exchange import (
+    DELIVERY_MARGIN_S,
+    CollectionOutcome,
+    CollectionResult,
+    CollectorEvent,
+    LeaderContext,
+)
+from appliance.rounds.members import RoundParticipation
 from appliance.rounds.plan import RoundPlan
 
 
@@ -28,18 +34,18 @@ class SealedCollector:
         rejected: the reason for each rejection, by token.
     """
 
-    roster: Cohort | None = None
+    cohort: Cohort | None = None
 
-    def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
-        self._agenda = agenda
-        self._chair = chair
+    def __init__(self, plan: RoundPlan, context: LeaderContext) -> None:
+        self._plan = plan
+        self._context = context
         self._token_key = b""
-        self._window_s = agenda.study.delivery.window_s
-        self._deliver = self._window_s == 0
-        self._is_news = False
+        self._window_s = plan.study.delivery.window_s
+        self._delivery_allowed = self._window_s == 0
+        self._should_announce = False
         self.accepted: dict[bytes, int] = {}
         self._update_ids: dict[bytes, bytes] = {}
-        self.refused: dict[bytes, str] = {}
+        self.rejected: dict[bytes, str] = {}
 
     @property
     def is_ready(self) -> bool:
@@ -47,116 +53,120 @@ class SealedCollector:
         return bool(self._token_key)
 
     @property
-    def terms(self) -> SealingParameters | None:
+    def sealing_parameters(self) -> SealingParameters | None:
         """The sealing parameters for the round announcement."""
-        encoding = "float32" if self._agenda.kind != "train" else self._agenda.study.delivery.compression
-        return SealingParameters(self._token_key, self._deliver, encoding)
+        encoding = "float32" if self._plan.kind != "train" else self._plan.study.delivery.compression
+        return SealingParameters(self._token_key, self._delivery_allowed, encoding)
 
     @property
-    def counted(self) -> int:
+    def accepted_count(self) -> int:
         """The number of accepted updates."""
         return len(self.accepted)
 
     @property
-    def answered(self) -> int:
+    def received_count(self) -> int:
         """The number of members whose update has arrived. Each token represents one member."""
-        return len(self.accepted) + len(self.refused)
+        return len(self.accepted) + len(self.rejected)
 
     @property
     def samples(self) -> SampleTotal:
         """The total sample count of the accepted updates."""
         return sum(self.accepted.values())
 
-    def begin(self) -> list[AggregatorAction]:
+    def start(self) -> list[AggregatorAction]:
         """Request the round's keys."""
-        return [StartCollecting(self._chair.term, self._agenda)]
+        return [StartCollecting(self._context.term, self._plan)]
 
-    def take(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - required by the interface
+    def handle_event(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - required by the interface
         """Handle a new token key, a token request or a decrypted update."""
         match event:
-            case TokenKeyMade(token_key) if is_open:
-                self._token_key, self._is_news = token_key, True
+            case TokenKeyCreated(token_key) if is_open:
+                self._token_key, self._should_announce = token_key, True
             case TokenRequested(member, blinded) if is_open and self._token_key:
                 return [SignToken(member, blinded)]
-            case OpenedUpdate():
-                return self._take_update(event, is_open=is_open)
+            case UpdateDecrypted():
+                return self._handle_update(event, is_open=is_open)
         return []
 
-    def _take_update(self, update: OpenedUpdate, *, is_open: bool) -> list[AggregatorAction]:
+    def _handle_update(self, update: UpdateDecrypted, *, is_open: bool) -> list[AggregatorAction]:
         """Accept or reject an update, and send a receipt. Each token counts at most once (invariant 4)."""
-        refusal, actions = self._refusal(update, is_open=is_open), list[AggregatorAction]()
-        if is_open and update.round == self._agenda.round:
-            if not refusal and update.token not in self.accepted:
+        rejection, actions = self._rejection_reason(update, is_open=is_open), list[AggregatorAction]()
+        if is_open and update.round == self._plan.round:
+            if not rejection and update.token not in self.accepted:
                 self.accepted[update.token] = update.samples
                 self._update_ids[update.token] = update.update_id
-                self.refused.pop(update.token, None)
-                actions.append(CountUpdate(update.handle))
-            elif refusal and update.token and update.token not in self.accepted:
-                self.refused[update.token] = refusal  # only an update with a token represents a member
-        return [*actions, SendReceipt(update.handle, accepted=not refusal, reason=refusal)]
+                self.rejected.pop(update.token, None)
+                actions.append(AddUpdate(update.handle))
+            elif rejection and update.token and update.token not in self.accepted:
+                self.rejected[update.token] = rejection  # only an update with a token represents a member
+        return [*actions, SendReceipt(update.handle, accepted=not rejection, reason=rejection)]
 
-    def _refusal(self, update: OpenedUpdate, *, is_open: bool) -> str:
+    def _rejection_reason(self, update: UpdateDecrypted, *, is_open: bool) -> str:
         """Return the reason to reject an update, or an empty string to accept it (invariant 4)."""
-        open_round = self._agenda.round
+        open_round = self._plan.round
         if update.round != open_round:
             return f"it is for round {update.round}, but round {open_round} is open"
-        counted = self._update_ids.get(update.token)
-        if counted is not None:
-            return "" if counted == update.update_id else "its token was used for another update"
+        accepted_id = self._update_ids.get(update.token)
+        if accepted_id is not None:
+            return "" if accepted_id == update.update_id else "its token was used for another update"
         if not is_open:
             return f"late: round {open_round} has closed"
-        if update.base != self._agenda.base:
+        if update.base != self._plan.base:
             return "it was trained on another base model"
-        return update.refusal
+        return update.rejection
 
-    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
+    def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Allow delivery once training has ended or the deadline is near, and check whether the round can close."""
-        electorate = self._chair.electorate
-        if not self._deliver and (now >= self._last_call(round_) or not electorate.training(round_)):
-            self._deliver = self._is_news = True
-        is_news, self._is_news = self._is_news, False
+        membership = self._context.membership
+        if not self._delivery_allowed and (
+            now >= self._training_cutoff(round_) or not membership.still_training(round_)
+        ):
+            self._delivery_allowed = self._should_announce = True
+        should_announce, self._should_announce = self._should_announce, False
         outcome = CollectionOutcome.WAITING
-        all_live = self.answered >= electorate.expected(round_, self.answered)
-        if self.counted >= electorate.updates_needed and (all_live or now >= round_.deadline):
+        all_responded = self.received_count >= membership.expected_updates(round_, self.received_count)
+        if self.accepted_count >= membership.updates_needed and (all_responded or now >= round_.deadline):
             outcome = CollectionOutcome.ENOUGH
         elif now >= round_.deadline:
             outcome = CollectionOutcome.TOO_FEW
-        return CollectionResult(outcome, is_news)
+        return CollectionResult(outcome, should_announce)
 
-    def _last_call(self, round_: Attendance) -> float:
+    def _training_cutoff(self, round_: RoundParticipation) -> float:
         """Return the time at which finished updates are delivered even if other sites are still training."""
-        whole_s = round_.deadline - round_.opened_at
-        return round_.deadline - min(self._window_s + self._chair.transfer.seconds + LAST_CALL_S, whole_s / 2)
+        duration_s = round_.deadline - round_.opened_at
+        return round_.deadline - min(
+            self._window_s + self._context.transfer.seconds + DELIVERY_MARGIN_S, duration_s / 2
+        )
 
-    def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
+    def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members whose updates are missing, with a reason for each.
 
         Updates are anonymous, and a node may have sent its update before it failed. So each group of candidates is
         named only if the total does not exceed the number of missing updates.
         """
-        electorate = self._chair.electorate
-        count = len(electorate.members) - self.answered
-        unfinished = electorate.members - round_.finished
-        out = electorate.out_of_reach()
-        found: dict[NodeName, Absence] = {}
+        membership = self._context.membership
+        missing_count = len(membership.members) - self.received_count
+        unfinished = membership.members - round_.finished
+        unreachable = membership.offline_members()
+        absent: dict[NodeName, Absence] = {}
         groups: tuple[dict[NodeName, Absence], ...] = (
             dict(round_.absent),
-            {member: why for member, why in out.items() if member in unfinished},
-            out,
+            {member: reason for member, reason in unreachable.items() if member in unfinished},
+            unreachable,
             dict.fromkeys(unfinished, "late"),
         )
         for group in groups:
-            more = {member: why for member, why in group.items() if member not in found}
-            if len(found) + len(more) > count:
+            candidates = {member: reason for member, reason in group.items() if member not in absent}
+            if len(absent) + len(candidates) > missing_count:
                 break
-            found |= more
-        return found
+            absent |= candidates
+        return absent
 
-    def progress(self, round_: Attendance) -> str:
+    def describe_progress(self, round_: RoundParticipation) -> str:
         """Describe the round's progress for status output."""
-        electorate = self._chair.electorate
-        expected = electorate.expected(round_, self.answered)
-        if not self._deliver:
-            return f"round {round_.round}: {still_training(expected, electorate.training(round_), self._agenda.kind)}"
-        count = f"{self.counted} of {expected} (quorum {electorate.updates_needed})"
+        membership = self._context.membership
+        expected = membership.expected_updates(round_, self.received_count)
+        if not self._delivery_allowed:
+            return f"round {round_.round}: {format_training_progress(expected, membership.still_training(round_), self._plan.kind)}"
+        count = f"{self.accepted_count} of {expected} (quorum {membership.updates_needed})"
         return f"waiting for updates of round {round_.round}: {count}"

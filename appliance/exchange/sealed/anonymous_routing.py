@@ -19,15 +19,15 @@ from random import Random
 
 from appliance.common.ids import NodeName
 
-GOES_ON = 0.5
+FORWARD_PROBABILITY = 0.5
 """The probability of another hop. A path has two hops on average, which takes 2 - 2/N sends among N relays."""
 
-VISITS = 4
+MAX_VISITS = 4
 """The number of times that one envelope may pass through a node. A random path sometimes revisits a node, but the limit
 stops a malicious member from loading others by replaying an envelope forever.
 """
 
-_REMEMBERED = 4096
+_MAX_TRACKED_ENVELOPES = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class DeliverToLeader:
     """End the path and deliver the envelope to the leader."""
 
 
-Way = ForwardToPeer | DeliverToLeader
+NextHop = ForwardToPeer | DeliverToLeader
 
 
 class CrowdsRouter:
@@ -52,38 +52,38 @@ class CrowdsRouter:
         rng: must be unpredictable to others; ``random.SystemRandom`` in production.
     """
 
-    def __init__(self, node: NodeName, random: Random) -> None:
+    def __init__(self, node: NodeName, rng: Random) -> None:
         self._node = node
-        self._random = random
+        self._rng = rng
         self._visits: Counter[bytes] = Counter()
-        self._order: OrderedDict[bytes, None] = OrderedDict()
+        self._recent: OrderedDict[bytes, None] = OrderedDict()
 
-    def begin(self, relays: Collection[NodeName]) -> Way:
+    def first_hop(self, relays: Collection[NodeName]) -> NextHop:
         """Choose the first hop for one of this node's own envelopes.
 
         Args:
             relays: the reachable members, including this node. The leader must be excluded, or it could receive the
                 envelope straight from the sender.
         """
-        return self._hop(relays)
+        return self._choose_hop(relays)
 
-    def arrived(self, envelope_id: bytes, relays: Collection[NodeName]) -> Way | None:
+    def next_hop(self, envelope_id: bytes, relays: Collection[NodeName]) -> NextHop | None:
         """Choose the next hop for an envelope from a peer. Return None if it has exceeded ``MAX_VISITS``."""
         self._visits[envelope_id] += 1
-        self._order[envelope_id] = None
-        self._order.move_to_end(envelope_id)
-        if len(self._order) > _REMEMBERED:
-            oldest, _ = self._order.popitem(last=False)
+        self._recent[envelope_id] = None
+        self._recent.move_to_end(envelope_id)
+        if len(self._recent) > _MAX_TRACKED_ENVELOPES:
+            oldest, _ = self._recent.popitem(last=False)
             del self._visits[oldest]
-        if self._visits[envelope_id] > VISITS:
+        if self._visits[envelope_id] > MAX_VISITS:
             return None
-        return self._hop(relays) if self._random.random() < GOES_ON else DeliverToLeader()
+        return self._choose_hop(relays) if self._rng.random() < FORWARD_PROBABILITY else DeliverToLeader()
 
-    def _hop(self, relays: Collection[NodeName]) -> Way:
+    def _choose_hop(self, relays: Collection[NodeName]) -> NextHop:
         choices = sorted({*relays, self._node})
         while True:
-            chosen = self._random.choice(choices)
+            chosen = self._rng.choice(choices)
             if chosen != self._node:
                 return ForwardToPeer(chosen)
-            if self._random.random() >= GOES_ON:
+            if self._rng.random() >= FORWARD_PROBABILITY:
                 return DeliverToLeader()

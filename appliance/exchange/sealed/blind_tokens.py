@@ -19,7 +19,7 @@ from appliance.common.random import RandomBytes
 from appliance.crypto import blind_rsa
 
 NONCE_BYTES = 32
-_LABEL = b"p2pfl-node/token/1"
+_TOKEN_LABEL = b"p2pfl-node/token/1"
 
 
 class Token(Struct, frozen=True):
@@ -34,9 +34,9 @@ class Token(Struct, frozen=True):
     signature: bytes
 
 
-def message_of(nonce: bytes) -> bytes:
+def prepared_message(nonce: bytes) -> bytes:
     """Return the prepared message (RFC 9474, section 4.1) for a nonce."""
-    return nonce + _LABEL
+    return nonce + _TOKEN_LABEL
 
 
 class TokenIssuer:
@@ -58,17 +58,17 @@ class TokenIssuer:
         Raises:
             RemoteError: the member requests a second token.
         """
-        known, signature = self._signed.get(member, (None, b""))
-        if known is None:
-            signature = blind_rsa.sign(blinded, self._key, self._random)
+        previous, signature = self._signed.get(member, (None, b""))
+        if previous is None:
+            signature = blind_rsa.blind_sign(blinded, self._key, self._random)
             self._signed[member] = blinded, signature
-        elif known != blinded:
+        elif previous != blinded:
             raise RemoteError(f"token: {member} already has a token for this round, and requested another")
         return signature
 
-    def check(self, token: Token) -> bytes:
+    def verify(self, token: Token) -> bytes:
         """Verify a token and return its id, the nonce. Raises RemoteError if it is not valid for this round."""
-        blind_rsa.verify(message_of(token.nonce), token.signature, self._public_key)
+        blind_rsa.verify(prepared_message(token.nonce), token.signature, self._public_key)
         return token.nonce
 
 
@@ -82,7 +82,7 @@ class _Secrets(Struct, frozen=True):
     factor: bytes
 
 
-class Wallet:
+class TokenClient:
     """Blinds and finalizes one node's tokens.
 
     Args:
@@ -94,28 +94,28 @@ class Wallet:
             raise ValueError(f"a seed has {SEED_BYTES} bytes")
         self._seed = seed
 
-    def ask(self, key: RSAPublicKey, key_id: bytes) -> bytes:
+    def blind(self, key: RSAPublicKey, key_id: bytes) -> bytes:
         """Return the blinded message for the aggregator to sign with a round's token key.
 
         Raises:
             RemoteError: the key is invalid.
         """
-        secrets = self._secrets(key, key_id)
-        return blind_rsa.blind(message_of(secrets.nonce), secrets.salt, secrets.factor, key)
+        secrets = self._derive_secrets(key, key_id)
+        return blind_rsa.blind(prepared_message(secrets.nonce), secrets.salt, secrets.factor, key)
 
-    def take(self, key: RSAPublicKey, key_id: bytes, signature: bytes) -> Token:
+    def finalize(self, key: RSAPublicKey, key_id: bytes, signature: bytes) -> Token:
         """Unblind the aggregator's signature and return the token.
 
         Raises:
             RemoteError: it is not a valid signature of the message from ``blind``.
         """
-        secrets = self._secrets(key, key_id)
-        whole = blind_rsa.finalize(message_of(secrets.nonce), signature, secrets.factor, key)
-        return Token(secrets.nonce, whole)
+        secrets = self._derive_secrets(key, key_id)
+        unblinded = blind_rsa.finalize(prepared_message(secrets.nonce), signature, secrets.factor, key)
+        return Token(secrets.nonce, unblinded)
 
-    def _secrets(self, key: RSAPublicKey, key_id: bytes) -> _Secrets:
+    def _derive_secrets(self, key: RSAPublicKey, key_id: bytes) -> _Secrets:
         factor_bytes = key.key_size // 8 + blind_rsa.FACTOR_MARGIN_BYTES
         length = NONCE_BYTES + blind_rsa.SALT_BYTES + factor_bytes
         derived = HKDF(algorithm=SHA256(), length=length, salt=None, info=_SECRETS_LABEL + key_id).derive(self._seed)
-        salt_at, factor_at = NONCE_BYTES, NONCE_BYTES + blind_rsa.SALT_BYTES
-        return _Secrets(derived[:salt_at], derived[salt_at:factor_at], derived[factor_at:])
+        salt_offset, factor_offset = NONCE_BYTES, NONCE_BYTES + blind_rsa.SALT_BYTES
+        return _Secrets(derived[:salt_offset], derived[salt_offset:factor_offset], derived[factor_offset:])

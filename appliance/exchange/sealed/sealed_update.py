@@ -6,25 +6,25 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.compression import Encoded
+from appliance.aggregation.compression import EncodedUpdate
 from appliance.aggregation.lazy_arrays import Weights
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import RemoteError, StateError
 from appliance.crypto.envelope.header import Header
 from appliance.crypto.envelope.stream import PayloadReader
-from appliance.storage.temp_files import Spooled
+from appliance.storage.temp_files import SpooledBuffer
 
 
 class SealedUpdate:
     """A validated update's envelope in a temporary file. Only its key and one cached chunk are held in memory."""
 
-    def __init__(self, folder: Path, envelope: Content, content_key: bytes, header: Header) -> None:
+    def __init__(self, directory: Path, envelope: BytesLike, content_key: bytes, header: Header) -> None:
         """Write the envelope to a temporary file. Raises StateError."""
-        self._folder = folder
-        self._file = Spooled(folder, envelope)
+        self._directory = directory
+        self._file = SpooledBuffer(directory, envelope)
         self._reader = PayloadReader(self._file.read, self._file.size, content_key, header)
 
-    def weights(self, encoded: Encoded, payload: bytes, base: Weights) -> Weights:
+    def weights(self, encoded: EncodedUpdate, payload: bytes, base: Weights) -> Weights:
         """Return the update's weights, which are read lazily from the file until ``close``.
 
         Args:
@@ -32,15 +32,15 @@ class SealedUpdate:
             payload: the decrypted envelope.
             base: the round's base model. Ignored if the update is not compressed.
         """
-        beginning = _address(np.frombuffer(payload, np.uint8))
+        payload_address = _address(np.frombuffer(payload, np.uint8))
 
-        def move(values: NDArray[Any]) -> _SealedArray:
-            start = _address(values) - beginning
+        def to_sealed_array(values: NDArray[Any]) -> _SealedArray:
+            start = _address(values) - payload_address
             if not 0 <= start <= len(payload) - values.nbytes:
                 raise AssertionError("the update is not a view into its envelope's payload")
             return _SealedArray(self, start, values.size, values.dtype)
 
-        return encoded.elsewhere(move).restored(base)
+        return encoded.map_arrays(to_sealed_array).decode(base)
 
     def read(self, start: int, stop: int) -> bytes:
         """Decrypt a byte range of the payload. Raises StateError."""
@@ -48,7 +48,7 @@ class SealedUpdate:
             return self._reader.read(start, stop)
         except RemoteError:
             # It was authenticated on arrival, so the corruption is local.
-            raise StateError(f"an update stored in {self._folder} is damaged: check the disk") from None
+            raise StateError(f"an update stored in {self._directory} is damaged: check the disk") from None
 
     def close(self) -> None:
         """Release the file. The update cannot be read afterwards."""
@@ -58,19 +58,19 @@ class SealedUpdate:
 class _SealedArray:
     """A ``LazyArray`` over one tensor of a sealed update."""
 
-    def __init__(self, update: SealedUpdate, start: int, count: int, type_: np.dtype[Any]) -> None:
+    def __init__(self, update: SealedUpdate, start: int, count: int, dtype: np.dtype[Any]) -> None:
         """``start`` is the tensor's byte offset in the payload."""
         self._update = update
         self._start = start
         self._count = count
-        self._type = type_
+        self._dtype = dtype
 
     def __len__(self) -> int:
         return self._count
 
-    def __getitem__(self, part: slice, /) -> NDArray[Any]:
-        begin, end = (self._start + place * self._type.itemsize for place in (part.start, part.stop))
-        return np.frombuffer(self._update.read(begin, end), self._type)
+    def __getitem__(self, chunk: slice, /) -> NDArray[Any]:
+        begin, end = (self._start + index * self._dtype.itemsize for index in (chunk.start, chunk.stop))
+        return np.frombuffer(self._update.read(begin, end), self._dtype)
 
 
 def _address(array: NDArray[Any]) -> int:

@@ -5,7 +5,7 @@ import threading
 from dataclasses import dataclass
 
 from appliance.aggregation.compression import encode
-from appliance.aggregation.serialization import Arrays, network_in, parse, parse_model, serialise
+from appliance.aggregation.serialization import Arrays, parse, parse_model, read_network_layout, serialize
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import StudyName
@@ -18,13 +18,13 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Sealed:
+class _LastEncoding:
     """The residual of the most recently encoded update, and the aggregator key that it was encoded for."""
 
     update_id: bytes
     study: StudyName
     key_id: bytes
-    lost: Arrays
+    residual: Arrays
     layout: ModelLayout
 
 
@@ -42,7 +42,7 @@ class UpdateEncoder:
         self._models = models
         self._residuals = residuals
         self._lock = threading.Lock()
-        self._sealed: _Sealed | None = None
+        self._last: _LastEncoding | None = None
 
     def encode(self, update: PendingUpdate, encoding: Encoding, announcement: LeaderKeyAnnouncement) -> memoryview:
         """Encode an update for the aggregator that announced this key.
@@ -53,55 +53,55 @@ class UpdateEncoder:
         """
         if encoding == "float32":
             return update.weights
-        content = self._models.need(update.base, "the base model")
-        layout = network_in(content)
+        content = self._models.require(update.base, "the base model")
+        layout = read_network_layout(content)
         base = parse_model(content, layout)
         with self._lock:
             weights = parse(update.weights, layout)
-            content, lost = encode(weights, base, layout, encoding, self._residual(update.study, layout))
-            if lost is not None:
-                self._sealed = _Sealed(update.update_id, update.study, announcement.key_id, lost, layout)
+            content, residual = encode(weights, base, layout, encoding, self._load_residual(update.study, layout))
+            if residual is not None:
+                self._last = _LastEncoding(update.update_id, update.study, announcement.key_id, residual, layout)
         return memoryview(content)
 
-    def accepted(self, update_id: bytes, key_id: bytes) -> None:
+    def stage_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Stage the residual of an update that the aggregator has accepted, next to the active residual."""
         with self._lock:
-            sealed = self._sealed
-            if sealed is None or (sealed.update_id, sealed.key_id) != (update_id, key_id):
+            last = self._last
+            if last is None or (last.update_id, last.key_id) != (update_id, key_id):
                 return
-            lost = memoryview(serialise(sealed.lost, sealed.layout))
-            residual = Residual(update_id, sealed.study, key_id, lost)
+            content = memoryview(serialize(last.residual, last.layout))
+            residual = Residual(update_id, last.study, key_id, content)
             try:
                 self._residuals.put_next(residual)
             except StateError as error:
                 log.warning("can't store the update's compression residual: %s", error)
 
-    def settle(self, update_id: bytes, key_id: bytes) -> None:
+    def commit_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Handle a committed round: activate the staged residual if this update was accepted under ``key_id``."""
         with self._lock:
-            self._sealed = None
+            self._last = None
             try:
-                found = self._residuals.settle(update_id, key_id)
+                problem = self._residuals.resolve_next(update_id, key_id)
             except StateError as error:
                 log.warning("can't store the update's compression residual: %s", error)
             else:
-                if found is not None:
-                    log.warning("%s", found.reason)
+                if problem is not None:
+                    log.warning("%s", problem.reason)
 
-    def _residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
+    def _load_residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
         try:
-            found = self._residuals.get()
-            if isinstance(found, Absent):
-                if found.damaged:
-                    log.warning("%s", found.reason)
+            stored = self._residuals.get()
+            if isinstance(stored, Absent):
+                if stored.damaged:
+                    log.warning("%s", stored.reason)
                 return None
             try:
-                if found.study != study:
+                if stored.study != study:
                     raise RemoteError("it belongs to another study")
-                return parse_update(found.weights, layout)
+                return parse_update(stored.weights, layout)
             except RemoteError as error:
                 log.info("discarding the unusable compression residual: %s", error.reason)
-                self._residuals.drop()
+                self._residuals.clear()
         except StateError as error:
             log.warning("ignoring the compression residual: %s", error)
         return None

@@ -4,18 +4,24 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from appliance.common.absence import Absence, listed, still_training
+from appliance.common.absence import Absence, format_names, format_training_progress
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import SampleTotal
 from appliance.common.quorum import blocking_set
 from appliance.protocol.secagg_messages import Cohort, SharesMissing, SharesStored
 from appliance.rounds.actions import AggregatorAction, LogMessage
-from appliance.rounds.exchange import LAST_CALL_S, CollectionOutcome, CollectionResult, CollectorEvent, LeaderContext
-from appliance.rounds.members import Attendance
+from appliance.rounds.exchange import (
+    DELIVERY_MARGIN_S,
+    CollectionOutcome,
+    CollectionResult,
+    CollectorEvent,
+    LeaderContext,
+)
+from appliance.rounds.members import RoundParticipation
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import TransferTimeEstimate
 
-PATIENCE_S = 6.0
+ATTEMPT_TIMEOUT_S = 6.0
 """Timeout of an attempt, in addition to transfer time. Unresponsive members are excluded from the next cohort."""
 
 
@@ -24,7 +30,7 @@ class MaskedUpdateReceived(CollectorEvent):
     """A member's masked update has arrived."""
 
     member: NodeName
-    roster: bytes
+    cohort_id: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,165 +53,169 @@ class _Attempt:
         missing: for each holder, the members whose shares it reports as missing.
     """
 
-    roster: Cohort
-    until: Monotonic
+    cohort: Cohort
+    deadline: Monotonic
     absent: dict[NodeName, Absence]
     arrived: set[NodeName] = field(default_factory=set)
-    held: set[NodeName] = field(default_factory=set)
+    confirmed: set[NodeName] = field(default_factory=set)
     missing: dict[NodeName, frozenset[NodeName]] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
         """Whether all masked updates have arrived and all holders have their shares."""
-        return self.arrived >= set(self.roster.members) and self.arrived | self.held >= set(self.roster.holders)
+        return self.arrived >= set(self.cohort.members) and self.arrived | self.confirmed >= set(self.cohort.holders)
 
     def has_failed(self, live: Collection[NodeName], now: Monotonic) -> bool:
         """Return whether the deadline has passed or a holder is down."""
-        return now >= self.until or not set(self.roster.holders) <= set(live)
+        return now >= self.deadline or not set(self.cohort.holders) <= set(live)
 
-    def at_fault(self, live: Collection[NodeName]) -> frozenset[NodeName]:
+    def nodes_to_exclude(self, live: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the nodes to exclude from the next cohort.
 
         Holders that are down are excluded. A report of a missing share implicates both nodes, since either could be
         Byzantine, so the most implicated nodes are excluded until no report remains. Failing that, silent holders are
         excluded, unless no update has arrived at all, which suggests that the fault is this aggregator's.
         """
-        down = frozenset(self.roster.holders) - frozenset(live)
+        down = frozenset(self.cohort.holders) - frozenset(live)
         pairs = {frozenset((holder, other)) for holder, others in self.missing.items() for other in others - {holder}}
-        found = set(down)
-        while pairs := {pair for pair in pairs if not pair & found}:
+        excluded = set(down)
+        while pairs := {pair for pair in pairs if not pair & excluded}:
             blamed = Counter(node for pair in pairs for node in pair)
-            most = max(blamed.values())
-            found |= {node for node, count in blamed.items() if count == most}
-        silent = frozenset(self.roster.holders) - self.arrived - self.held
-        return frozenset(found) or (silent if self.arrived else frozenset())
+            max_count = max(blamed.values())
+            excluded |= {node for node, count in blamed.items() if count == max_count}
+        silent = frozenset(self.cohort.holders) - self.arrived - self.confirmed
+        return frozenset(excluded) or (silent if self.arrived else frozenset())
 
 
 class SecAggCollector:
     """The ``UpdateCollector`` of secure aggregation. It needs no round keys, so it is ready at once."""
 
     is_ready = True
-    terms = None
+    sealing_parameters = None
     samples: SampleTotal = 0
 
-    def __init__(self, agenda: RoundPlan, chair: LeaderContext) -> None:
-        self._agenda = agenda
-        self._chair = chair
+    def __init__(self, plan: RoundPlan, context: LeaderContext) -> None:
+        self._plan = plan
+        self._context = context
         self._attempt: _Attempt | None = None
-        self._left_out: frozenset[NodeName] = frozenset()
+        self._excluded: frozenset[NodeName] = frozenset()
 
     @property
-    def roster(self) -> Cohort | None:
+    def cohort(self) -> Cohort | None:
         """The cohort of the current attempt, if any."""
-        return None if self._attempt is None else self._attempt.roster
+        return None if self._attempt is None else self._attempt.cohort
 
     @property
-    def counted(self) -> int:
+    def accepted_count(self) -> int:
         """The number of masked updates received in the current attempt."""
         return 0 if self._attempt is None else len(self._attempt.arrived)
 
     @property
-    def answered(self) -> int:
+    def received_count(self) -> int:
         """The number of members whose masked update has arrived."""
-        return self.counted
+        return self.accepted_count
 
-    def begin(self) -> list[AggregatorAction]:
+    def start(self) -> list[AggregatorAction]:
         """Do nothing: the cohort is chosen after training."""
         return []
 
-    def take(self, event: CollectorEvent, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
+    def handle_event(self, event: CollectorEvent, _: Monotonic, *, is_open: bool) -> list[AggregatorAction]:
         """Record a masked update or a holder's report, if it belongs to the current cohort."""
         attempt = self._attempt
         if attempt is None or not is_open:
             return []
         match event:
-            case MaskedUpdateReceived(member, roster) if roster == attempt.roster.id:
+            case MaskedUpdateReceived(member, cohort_id) if cohort_id == attempt.cohort.id:
                 attempt.arrived.add(member)
-            case ShareStatus(member, SharesStored(roster=roster)) if roster == attempt.roster.id:
-                attempt.held.add(member)
-            case ShareStatus(member, SharesMissing(roster=roster, missing=missing)) if roster == attempt.roster.id:
+            case ShareStatus(member, SharesStored(roster=cohort_id)) if cohort_id == attempt.cohort.id:
+                attempt.confirmed.add(member)
+            case ShareStatus(member, SharesMissing(roster=cohort_id, missing=missing)) if (
+                cohort_id == attempt.cohort.id
+            ):
                 attempt.missing[member] = frozenset(missing)
         return []
 
-    def look(self, round_: Attendance, now: Monotonic) -> CollectionResult:
+    def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Check the current attempt, and start a new one if there is none or it has failed."""
-        attempt, live = self._attempt, self._chair.electorate.up
-        notes: list[AggregatorAction] = []
+        attempt, live = self._attempt, self._context.membership.live_members
+        actions: list[AggregatorAction] = []
         if attempt is not None and attempt.is_complete:
             return CollectionResult(CollectionOutcome.ENOUGH)
         if attempt is not None and attempt.has_failed(live, now):
-            out = attempt.at_fault(live)
-            without = f", without {listed(out)}" if out else ""
-            notes.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
-            self._left_out |= out
+            excluded = attempt.nodes_to_exclude(live)
+            without = f", without {format_names(excluded)}" if excluded else ""
+            actions.append(LogMessage("info", f"round {round_.round}: retrying secure aggregation{without}"))
+            self._excluded |= excluded
             self._attempt = None
-        return self._attempt_anew(round_, now, notes) if self._attempt is None else CollectionResult()
+        return self._start_attempt(round_, now, actions) if self._attempt is None else CollectionResult()
 
-    def _attempt_anew(self, round_: Attendance, now: Monotonic, notes: list[AggregatorAction]) -> CollectionResult:
+    def _start_attempt(
+        self, round_: RoundParticipation, now: Monotonic, actions: list[AggregatorAction]
+    ) -> CollectionResult:
         """Choose a cohort once all sites have finished training or the deadline is near."""
-        electorate, study = self._chair.electorate, self._agenda.study
-        members = electorate.able(round_) & round_.finished - self._left_out
+        membership, study = self._context.membership, self._plan.study
+        members = membership.available(round_) & round_.finished - self._excluded
         holders = self._holders
-        if len(members) < electorate.updates_needed or len(holders) < self._helpers_needed:
+        if len(members) < membership.updates_needed or len(holders) < self._min_holders:
             return CollectionResult(
-                CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=notes
+                CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=actions
             )
-        if (same := self._agenda.sites) is not None:
-            if not members.issuperset(same):
+        if (required_sites := self._plan.required_cohort) is not None:
+            if not members.issuperset(required_sites):
                 return CollectionResult(
-                    CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=notes
+                    CollectionOutcome.TOO_FEW if now >= round_.deadline else CollectionOutcome.WAITING, actions=actions
                 )
-            members = frozenset(same)
-        elif electorate.training(round_) - self._left_out and now < self._last_call(round_):
-            return CollectionResult(actions=notes)
-        chair = self._chair
-        what = study.name, study.digest, self._agenda.round, next(chair.attempts), self._agenda.base
-        names = (tuple(sorted(each)) for each in (electorate.members, members, holders))
-        roster = Cohort(chair.cluster, chair.node, chair.term, *what, *names)
-        self._attempt = _Attempt(roster, _patience(chair.transfer, now), self._reasons(round_))
-        return CollectionResult(is_news=True, actions=notes)
+            members = frozenset(required_sites)
+        elif membership.still_training(round_) - self._excluded and now < self._training_cutoff(round_):
+            return CollectionResult(actions=actions)
+        context = self._context
+        fields = study.name, study.digest, self._plan.round, next(context.attempts), self._plan.base
+        names = (tuple(sorted(group)) for group in (membership.members, members, holders))
+        cohort = Cohort(context.cluster, context.node, context.term, *fields, *names)
+        self._attempt = _Attempt(cohort, _attempt_deadline(context.transfer, now), self._absence_reasons(round_))
+        return CollectionResult(should_announce=True, actions=actions)
 
     @property
     def _holders(self) -> frozenset[NodeName]:
         """The nodes that are available as share holders."""
-        electorate = self._chair.electorate
-        return frozenset(electorate.up - self._left_out)
+        membership = self._context.membership
+        return frozenset(membership.live_members - self._excluded)
 
     @property
-    def _helpers_needed(self) -> int:
-        electorate = self._chair.electorate
-        size = len(electorate.members), electorate.liars
-        return max(self._agenda.study.privacy.threshold(*size), blocking_set(*size))
+    def _min_holders(self) -> int:
+        membership = self._context.membership
+        size = len(membership.members), membership.byzantine
+        return max(self._plan.study.privacy.threshold(*size), blocking_set(*size))
 
-    def _last_call(self, round_: Attendance) -> float:
-        whole_s = round_.deadline - round_.opened_at
-        return round_.deadline - min(2 * self._chair.transfer.seconds + LAST_CALL_S, whole_s / 2)
+    def _training_cutoff(self, round_: RoundParticipation) -> float:
+        duration_s = round_.deadline - round_.opened_at
+        return round_.deadline - min(2 * self._context.transfer.seconds + DELIVERY_MARGIN_S, duration_s / 2)
 
-    def missing(self, round_: Attendance) -> dict[NodeName, Absence]:
+    def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members outside the cohort, with a reason for each."""
         attempt = self._attempt
-        out = self._chair.electorate.members - set(() if attempt is None else attempt.roster.members)
-        known = ({} if attempt is None else attempt.absent) | self._reasons(round_)
-        otherwise: Absence = "late" if self._agenda.sites is None else "repeated"
-        return {member: known.get(member, otherwise) for member in out}
+        absent = self._context.membership.members - set(() if attempt is None else attempt.cohort.members)
+        reasons = ({} if attempt is None else attempt.absent) | self._absence_reasons(round_)
+        default_reason: Absence = "late" if self._plan.required_cohort is None else "repeated"
+        return {member: reasons.get(member, default_reason) for member in absent}
 
-    def _reasons(self, round_: Attendance) -> dict[NodeName, Absence]:
+    def _absence_reasons(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members that currently cannot train, with a reason for each."""
-        return self._chair.electorate.out_of_reach() | round_.absent
+        return self._context.membership.offline_members() | round_.absent
 
-    def progress(self, round_: Attendance) -> str:
+    def describe_progress(self, round_: RoundParticipation) -> str:
         """Describe the round's progress for status output."""
         if self._attempt is not None:
-            count = f"{self.counted} of {len(self._attempt.roster.members)}"
+            count = f"{self.accepted_count} of {len(self._attempt.cohort.members)}"
             return f"collecting the masked updates of round {round_.round}: {count} received"
-        electorate = self._chair.electorate
-        expected = electorate.expected(round_, self.answered)
-        text = still_training(expected, electorate.training(round_), self._agenda.kind)
-        text = f"round {round_.round}: {text} (quorum {electorate.updates_needed})"
-        if (here := len(self._holders)) < (needed := self._helpers_needed):
-            text += f"; unmasking needs {needed} members, and {here} are up"
+        membership = self._context.membership
+        expected = membership.expected_updates(round_, self.received_count)
+        text = format_training_progress(expected, membership.still_training(round_), self._plan.kind)
+        text = f"round {round_.round}: {text} (quorum {membership.updates_needed})"
+        if (available := len(self._holders)) < (needed := self._min_holders):
+            text += f"; unmasking needs {needed} members, and {available} are up"
         return text
 
 
-def _patience(transfer: TransferTimeEstimate, now: Monotonic) -> Monotonic:
-    return Monotonic(now + PATIENCE_S + 2 * transfer.seconds)
+def _attempt_deadline(transfer: TransferTimeEstimate, now: Monotonic) -> Monotonic:
+    return Monotonic(now + ATTEMPT_TIMEOUT_S + 2 * transfer.seconds)

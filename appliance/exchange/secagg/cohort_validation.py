@@ -22,33 +22,37 @@ class LocalView:
     node: NodeName
     voters: frozenset[NodeName]
     studies: Studies
-    kept: FinishedUpdate | None
-    liars: int = 0
+    update: FinishedUpdate | None
+    max_faulty: int = 0
 
 
-def problems_with(roster: Cohort, here: LocalView) -> Iterator[str]:
+def cohort_errors(cohort: Cohort, view: LocalView) -> Iterator[str]:
     """Yield each reason to reject a cohort. Its study must be known to this node."""
-    found = here.studies.by_name[roster.study]
-    head, privacy = found.lineage.head, found.study.privacy
-    members, holders = set(roster.members), set(roster.holders)
-    if privacy.exchange != "sum" or roster.round != here.studies.next_round or here.studies.locked is not None:
+    state = view.studies.by_name[cohort.study]
+    head, privacy = state.lineage.head, state.study.privacy
+    members, holders = set(cohort.members), set(cohort.holders)
+    if privacy.exchange != "sum" or cohort.round != view.studies.next_round or view.studies.masked_sum is not None:
         yield "its round is not the next secure aggregation round"
-    if roster.study_digest != found.digest:
+    if cohort.study_digest != state.digest:
         yield "its study definition differs from this node's"
-    if head is None or head.digest != roster.base:
+    if head is None or head.digest != cohort.base:
         yield "its base is not the study's latest model"
-    if found.summed.get(roster.base, roster.members) != roster.members:
+    if state.cohorts.get(cohort.base, cohort.members) != cohort.members:
         yield "a different set of sites was already summed on this base model"
-    if roster.voters != tuple(sorted(here.voters)):
+    if cohort.voters != tuple(sorted(view.voters)):
         yield "its voters differ from this node's configuration"
-    if not members <= holders <= here.voters:
+    if not members <= holders <= view.voters:
         yield "not all its members are share holders, or not all holders are voters"
-    if any(names != tuple(sorted(set(names))) for names in (roster.members, roster.holders)):
+    if any(names != tuple(sorted(set(names))) for names in (cohort.members, cohort.holders)):
         yield "its node names are not sorted and unique"
-    needed = found.study.updates_needed(len(here.voters))
-    if len(members) < needed or len(holders) < privacy.threshold(len(here.voters), here.liars):
+    needed = state.study.updates_needed(len(view.voters))
+    if len(members) < needed or len(holders) < privacy.threshold(len(view.voters), view.max_faulty):
         yield f"{len(members)} members and {len(holders)} share holders are too few"
-    kept = here.kept
-    is_mine = kept is not None and (kept.study, kept.round, kept.base) == (roster.study, roster.round, roster.base)
-    if here.node in members and not is_mine:
+    update = view.update
+    has_update = update is not None and (update.study, update.round, update.base) == (
+        cohort.study,
+        cohort.round,
+        cohort.base,
+    )
+    if view.node in members and not has_update:
         yield "this node has no finished update for it"

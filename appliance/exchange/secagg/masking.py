@@ -24,12 +24,12 @@ from numpy.typing import NDArray
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.random import RandomBytes
-from appliance.crypto.shamir import SECRET_BYTES, deal
+from appliance.crypto.shamir import SECRET_BYTES, create_shares
 from appliance.protocol.secagg_messages import AdvertiseKeys, Cohort, SeedShare
 
-MaskedNumbers = NDArray[np.uint32]
+RingVector = NDArray[np.uint32]
 """A vector of integers modulo 2**32: addition wraps around."""
-NUMBER_BYTES = 4
+ELEMENT_BYTES = 4
 
 
 class Masks:
@@ -37,13 +37,13 @@ class Masks:
 
     def __init__(self, added: Iterable[bytes] = (), subtracted: Iterable[bytes] = ()) -> None:
         """Start one stream per 32-byte key."""
-        self._added = [_stream(key) for key in added]
-        self._subtracted = [_stream(key) for key in subtracted]
+        self._added = [_prg(key) for key in added]
+        self._subtracted = [_prg(key) for key in subtracted]
 
-    def over(self, numbers: MaskedNumbers) -> MaskedNumbers:
+    def apply(self, chunk: RingVector) -> RingVector:
         """Apply the masks to the next chunk of the vector, and return the result."""
-        zeros = bytes(NUMBER_BYTES * numbers.size)
-        masked = numbers.copy()
+        zeros = bytes(ELEMENT_BYTES * chunk.size)
+        masked = chunk.copy()
         for stream in self._added:
             masked += np.frombuffer(stream.update(zeros), "<u4")
         for stream in self._subtracted:
@@ -51,28 +51,28 @@ class Masks:
         return masked
 
 
-def _stream(key: bytes) -> CipherContext:
+def _prg(key: bytes) -> CipherContext:
     return Cipher(AES(key), CTR(bytes(16))).encryptor()
 
 
-CHECK_BYTES = 32
+COMMITMENT_BYTES = 32
 _NONCE = bytes(12)
 """A fixed nonce is safe, because each key encrypts only one share."""
 
-_End = tuple[NodeName, bytes]
+_Party = tuple[NodeName, bytes]
 """A node's name and X25519 public key."""
 
 
-class _Kem(NamedTuple):
+class _Encapsulation(NamedTuple):
     """An ML-KEM shared secret, and its transcript: the encapsulation key followed by the ciphertext."""
 
     secret: bytes
-    seen: bytes
+    transcript: bytes
 
 
-def check_of(lock: bytes) -> bytes:
+def seed_commitment(seed: bytes) -> bytes:
     """Return the hash commitment to a self-mask seed."""
-    return hashlib.sha256(b"p2pfl-node/lock/1\0" + lock).digest()
+    return hashlib.sha256(b"p2pfl-node/lock/1\0" + seed).digest()
 
 
 class MaskAgreement:
@@ -85,99 +85,113 @@ class MaskAgreement:
         shares: for each member, the commitment to its seed followed by this node's share of it.
     """
 
-    def __init__(self, me: NodeName, roster: Cohort, threshold: int, random: RandomBytes) -> None:
-        self.roster = roster
-        self.id = roster.id
-        self._me = me
-        self._private = X25519PrivateKey.from_private_bytes(random(32))
-        self._kem = MLKEM768PrivateKey.generate()
-        self._public = self._private.public_key().public_bytes_raw()
-        self.key = AdvertiseKeys(self.id, self._public, self._kem.public_key().public_bytes_raw())
-        self.lock = b""
-        self.held: dict[NodeName, bytes] = {}
-        self._dealt: dict[NodeName, bytes] = {}
-        self._answers: dict[NodeName, tuple[AdvertiseKeys, SeedShare]] = {}
-        self._sent: dict[NodeName, _Kem] = {}
-        self._heard: dict[NodeName, tuple[bytes, _Kem]] = {}
+    def __init__(self, node: NodeName, cohort: Cohort, threshold: int, random: RandomBytes) -> None:
+        self.cohort = cohort
+        self.cohort_id = cohort.id
+        self._node = node
+        self._private_key = X25519PrivateKey.from_private_bytes(random(32))
+        self._kem_key = MLKEM768PrivateKey.generate()
+        self._public_key = self._private_key.public_key().public_bytes_raw()
+        self.advertisement = AdvertiseKeys(
+            self.cohort_id, self._public_key, self._kem_key.public_key().public_bytes_raw()
+        )
+        self.seed = b""
+        self.shares: dict[NodeName, bytes] = {}
+        self._outgoing_shares: dict[NodeName, bytes] = {}
+        self._replies: dict[NodeName, tuple[AdvertiseKeys, SeedShare]] = {}
+        self._encapsulated: dict[NodeName, _Encapsulation] = {}
+        self._decapsulated: dict[NodeName, tuple[bytes, _Encapsulation]] = {}
         self._is_used = False
-        if me in roster.members:
-            self.lock = random(SECRET_BYTES)
-            check, shares = check_of(self.lock), deal(self.lock, threshold, len(roster.holders), random)
-            self._dealt = {holder: check + share for holder, share in zip(roster.holders, shares, strict=True)}
-            self.held[me] = self._dealt[me]
+        if node in cohort.members:
+            self.seed = random(SECRET_BYTES)
+            commitment, shares = (
+                seed_commitment(self.seed),
+                create_shares(self.seed, threshold, len(cohort.holders), random),
+            )
+            self._outgoing_shares = {
+                holder: commitment + share for holder, share in zip(cohort.holders, shares, strict=True)
+            }
+            self.shares[node] = self._outgoing_shares[node]
 
     @property
     def missing(self) -> tuple[NodeName, ...]:
         """The members whose shares have not arrived yet."""
-        return tuple(member for member in self.roster.members if member not in self.held)
+        return tuple(member for member in self.cohort.members if member not in self.shares)
 
     @property
     def is_ready(self) -> bool:
         """Whether this node has a share of every seed and, if it is a member, has answered every other member."""
-        return not self.missing and (not self.lock or self._is_used or self._others() <= self._sent.keys())
+        return not self.missing and (
+            not self.seed or self._is_used or self._other_members() <= self._encapsulated.keys()
+        )
 
-    def answer(self, peer: NodeName, key: AdvertiseKeys) -> SeedShare | None:
+    def handle_keys(self, peer: NodeName, keys: AdvertiseKeys) -> SeedShare | None:
         """Return a holder's encrypted share, the same on every retry. Return None if there is no share for this peer.
 
         Raises:
             RemoteError: the keys are invalid, or differ from those that the peer sent before. A pairwise key must never
                 mask two updates.
         """
-        if peer not in self._dealt or peer == self._me:
+        if peer not in self._outgoing_shares or peer == self._node:
             return None
-        if peer in self._answers:
-            known, answer = self._answers[peer]
-            if known != key:
+        if peer in self._replies:
+            previous, reply = self._replies[peer]
+            if previous != keys:
                 raise RemoteError("sum: different keys for the same cohort")
-            return answer
+            return reply
         try:
-            secret, sent = MLKEM768PublicKey.from_public_bytes(key.kem_key).encapsulate()
+            secret, ciphertext = MLKEM768PublicKey.from_public_bytes(keys.kem_key).encapsulate()
         except ValueError:
             raise RemoteError("sum: not a valid ML-KEM key") from None
-        kem = _Kem(secret, key.kem_key + sent)
-        share_key = self._derive(b"share", (self._me, self._public), (peer, key.public_key), kem)
-        answer = SeedShare(self.id, self._public, sent, AESGCM(share_key).encrypt(_NONCE, self._dealt[peer], self.id))
-        self._answers[peer], self._sent[peer] = (key, answer), kem
-        return answer
+        kem = _Encapsulation(secret, keys.kem_key + ciphertext)
+        share_key = self._derive_key(b"share", (self._node, self._public_key), (peer, keys.public_key), kem)
+        reply = SeedShare(
+            self.cohort_id,
+            self._public_key,
+            ciphertext,
+            AESGCM(share_key).encrypt(_NONCE, self._outgoing_shares[peer], self.cohort_id),
+        )
+        self._replies[peer], self._encapsulated[peer] = (keys, reply), kem
+        return reply
 
-    def take(self, member: NodeName, share: SeedShare) -> None:
+    def handle_share(self, member: NodeName, share: SeedShare) -> None:
         """Decrypt and store a member's share. Raises RemoteError if the two sides derived different keys."""
         if member not in self.missing:
             return
-        kem = _Kem(self._kem.decapsulate(share.kem), self.key.kem_key + share.kem)
-        share_key = self._derive(b"share", (member, share.public_key), (self._me, self._public), kem)
+        kem = _Encapsulation(self._kem_key.decapsulate(share.kem), self.advertisement.kem_key + share.kem)
+        share_key = self._derive_key(b"share", (member, share.public_key), (self._node, self._public_key), kem)
         try:
-            self.held[member] = AESGCM(share_key).decrypt(_NONCE, share.sealed, self.id)
+            self.shares[member] = AESGCM(share_key).decrypt(_NONCE, share.sealed, self.cohort_id)
         except InvalidTag:
             raise RemoteError("sum: its share can't be decrypted") from None
-        self._heard[member] = share.public_key, kem
+        self._decapsulated[member] = share.public_key, kem
 
-    def masks(self) -> Masks:
+    def create_masks(self) -> Masks:
         """Return the self-mask and the pairwise masks. Works only once, because masks must not be reused."""
-        if not self.lock or not self.is_ready or self._is_used:
+        if not self.seed or not self.is_ready or self._is_used:
             raise ValueError("the masks are not ready, or have already been used")
-        added, subtracted, me = [self.lock], [], (self._me, self._public)
-        for peer in sorted(self._others()):
-            public, received = self._heard[peer]
-            if self._me < peer:
-                added.append(self._derive(b"mask", me, (peer, public), self._sent[peer], received))
+        added, subtracted, local = [self.seed], [], (self._node, self._public_key)
+        for peer in sorted(self._other_members()):
+            public, received = self._decapsulated[peer]
+            if self._node < peer:
+                added.append(self._derive_key(b"mask", local, (peer, public), self._encapsulated[peer], received))
             else:
-                subtracted.append(self._derive(b"mask", (peer, public), me, received, self._sent[peer]))
+                subtracted.append(self._derive_key(b"mask", (peer, public), local, received, self._encapsulated[peer]))
         self._is_used = True
-        self._sent.clear()  # so that the pairwise keys cannot be derived again
+        self._encapsulated.clear()  # so that the pairwise keys cannot be derived again
         return Masks(added, subtracted)
 
-    def _others(self) -> set[NodeName]:
-        return set(self.roster.members) - {self._me}
+    def _other_members(self) -> set[NodeName]:
+        return set(self.cohort.members) - {self._node}
 
-    def _derive(self, label: bytes, first: _End, second: _End, *kems: _Kem) -> bytes:
+    def _derive_key(self, label: bytes, first: _Party, second: _Party, *kems: _Encapsulation) -> bytes:
         """Derive a pairwise key for ``label`` from X25519 and ML-KEM. Both nodes must use the same argument order."""
-        other = second[1] if first[0] == self._me else first[1]
+        peer_key = second[1] if first[0] == self._node else first[1]
         try:
-            shared = self._private.exchange(X25519PublicKey.from_public_bytes(other))
+            shared = self._private_key.exchange(X25519PublicKey.from_public_bytes(peer_key))
         except ValueError:
             raise RemoteError("sum: not a valid X25519 key") from None
         names = b"".join(len(name).to_bytes(2, "big") + name.encode() for name, _ in (first, second))
-        seen = b"".join((first[1], second[1], *(kem.seen for kem in kems)))
-        info = b"p2pfl-node/sum-" + label + b"/1\0" + self.id + names + seen
+        transcript = b"".join((first[1], second[1], *(kem.transcript for kem in kems)))
+        info = b"p2pfl-node/sum-" + label + b"/1\0" + self.cohort_id + names + transcript
         return HKDF(SHA256(), 32, salt=None, info=info).derive(b"".join((shared, *(kem.secret for kem in kems))))

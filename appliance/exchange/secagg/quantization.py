@@ -5,12 +5,12 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.count_rounding import coarse
-from appliance.exchange.secagg.masking import MaskedNumbers
+from appliance.aggregation.count_rounding import round_down_count
+from appliance.exchange.secagg.masking import RingVector
 
-REACH = 8.0
+CLIPPING_RANGE = 8.0
 """Each parameter's change in one round is clipped to plus or minus this value."""
-_LARGEST = 2**31 - 1
+_INT32_MAX = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,32 +23,32 @@ class Quantizer:
     """
 
     sites: int
-    most_samples: int
+    max_samples: int
 
     def weight(self, samples: int) -> int:
         """Return an update's weight: its sample count, rounded down and capped."""
-        return min(coarse(samples), self.most_samples)
+        return min(round_down_count(samples), self.max_samples)
 
     def step(self, samples: int) -> float:
         """Return the quantization step for a site with this many training samples."""
-        return REACH / self._largest * (self.most_samples / self.weight(samples))
+        return CLIPPING_RANGE / self._target_range * (self.max_samples / self.weight(samples))
 
-    def encode(self, update: NDArray[np.float32], base: NDArray[np.float32], samples: int) -> MaskedNumbers:
+    def quantize(self, update: NDArray[np.float32], base: NDArray[np.float32], samples: int) -> RingVector:
         """Clip the delta from the base, multiply it by ``weight / max_samples``, and quantize it."""
-        change = np.clip(update.astype(np.float64) - base, -REACH, REACH)
-        change *= self._largest / REACH * (self.weight(samples) / self.most_samples)
-        return np.rint(change).astype(np.int32).view(np.uint32)
+        delta = np.clip(update.astype(np.float64) - base, -CLIPPING_RANGE, CLIPPING_RANGE)
+        delta *= self._target_range / CLIPPING_RANGE * (self.weight(samples) / self.max_samples)
+        return np.rint(delta).astype(np.int32).view(np.uint32)
 
-    def mean(self, total: MaskedNumbers, samples: int) -> NDArray[np.float64]:
+    def dequantize_mean(self, total: RingVector, samples: int) -> NDArray[np.float64]:
         """Return the weighted mean of the deltas.
 
         Args:
             total: the sum of the results of ``quantize``.
             samples: the sum of the updates' weights.
         """
-        scale = REACH * self.most_samples / (self._largest * samples)
+        scale = CLIPPING_RANGE * self.max_samples / (self._target_range * samples)
         return total.view(np.int32).astype(np.float64) * np.float64(scale)
 
     @property
-    def _largest(self) -> int:
-        return _LARGEST // self.sites
+    def _target_range(self) -> int:
+        return _INT32_MAX // self.sites

@@ -8,11 +8,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.ids import Digest, Round
-from appliance.protocol.secagg_messages import HeldShare, RosterId
-from appliance.storage.checksummed import read_or, write_checked
-from appliance.storage.files import open_folder
+from appliance.protocol.secagg_messages import CohortId, ShareWithHash
+from appliance.storage.checksummed import read_or_default, write_checksummed
+from appliance.storage.files import prepare_directory
 
-ATTEMPTS_KEPT = 8
+MAX_STORED_COHORTS = 8
 """Cohorts stored per round. Only the last can be committed, but a Byzantine leader may announce more."""
 
 
@@ -25,13 +25,13 @@ class CohortSecrets(Struct, frozen=True):
         shares: a share of each member's seed, in the order of the cohort's members.
     """
 
-    roster: RosterId
+    roster: CohortId
     round: Round
     lock: Annotated[bytes, Meta(max_length=32)]
-    shares: tuple[HeldShare, ...]
+    shares: tuple[ShareWithHash, ...]
 
 
-class _Kept(Struct, frozen=True, forbid_unknown_fields=True):
+class _StoredState(Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the file.
 
     Attributes:
@@ -41,11 +41,11 @@ class _Kept(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     held: tuple[CohortSecrets, ...] = ()
-    opened: tuple[Round, RosterId] | None = None
+    opened: tuple[Round, CohortId] | None = None
     base: str = ""
 
 
-_decoder = msgspec.msgpack.Decoder(_Kept)
+_decoder = msgspec.msgpack.Decoder(_StoredState)
 
 
 class ShareStore:
@@ -56,19 +56,21 @@ class ShareStore:
 
     _MAGIC = b"p2pfl-node locks 1\n"
 
-    def __init__(self, folder: Path) -> None:
-        open_folder(folder)
+    def __init__(self, directory: Path) -> None:
+        prepare_directory(directory)
         self._mutex = threading.Lock()
-        self._path = folder / "locks"
-        self._kept = read_or(_Kept(), self._path, self._MAGIC, _decoder.decode)
+        self._path = directory / "locks"
+        self._state = read_or_default(_StoredState(), self._path, self._MAGIC, _decoder.decode)
 
-    def keep(self, held: CohortSecrets) -> None:
+    def save(self, secrets: CohortSecrets) -> None:
         """Durably store a cohort's secrets, and discard those of other rounds."""
         with self._mutex:
-            others = (each for each in self._kept.held if each.round == held.round and each.roster != held.roster)
-            self._write(msgspec.structs.replace(self._kept, held=(*others, held)[-ATTEMPTS_KEPT:]))
+            others = (
+                entry for entry in self._state.held if entry.round == secrets.round and entry.roster != secrets.roster
+            )
+            self._write(msgspec.structs.replace(self._state, held=(*others, secrets)[-MAX_STORED_COHORTS:]))
 
-    def claim(self, round_: Round, roster: RosterId, base: Digest) -> CohortSecrets | None:
+    def release_for_unmasking(self, round_: Round, cohort_id: CohortId, base: Digest) -> CohortSecrets | None:
         """Durably record that this node helps to unmask a committed sum, then return its secrets for that cohort.
 
         Return None if it has no secrets, or has already released those of another sum in this round or of a later
@@ -76,15 +78,17 @@ class ShareStore:
         round number.
         """
         with self._mutex:
-            held = next((each for each in self._kept.held if (each.round, each.roster) == (round_, roster)), None)
-            opened = self._kept.opened
-            if held is None or opened == (round_, roster):
-                return held
-            if opened is not None and (opened[0] > round_ or (opened[0] == round_ and base == self._kept.base)):
+            secrets = next(
+                (entry for entry in self._state.held if (entry.round, entry.roster) == (round_, cohort_id)), None
+            )
+            unmasked = self._state.opened
+            if secrets is None or unmasked == (round_, cohort_id):
+                return secrets
+            if unmasked is not None and (unmasked[0] > round_ or (unmasked[0] == round_ and base == self._state.base)):
                 return None
-            self._write(msgspec.structs.replace(self._kept, opened=(round_, roster), base=base))
-            return held
+            self._write(msgspec.structs.replace(self._state, opened=(round_, cohort_id), base=base))
+            return secrets
 
-    def _write(self, kept: _Kept) -> None:
-        write_checked(self._path, self._MAGIC, msgspec.msgpack.encode(kept))
-        self._kept = kept
+    def _write(self, state: _StoredState) -> None:
+        write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(state))
+        self._state = state

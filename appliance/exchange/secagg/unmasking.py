@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from appliance.common.ids import NodeName
 from appliance.common.model_metadata import MaskedSum
-from appliance.crypto.shamir import combine, value_at
-from appliance.exchange.secagg.masking import CHECK_BYTES, check_of
+from appliance.crypto.shamir import combine_shares, interpolate
+from appliance.exchange.secagg.masking import COMMITMENT_BYTES, seed_commitment
 from appliance.protocol.secagg_messages import UnmaskShares
 
-_TRIES = 200
+_MAX_SUBSETS = 200
 """Subsets of shares to try per seed, since some shares may be invalid, before waiting for more holders."""
 
 
@@ -21,49 +21,53 @@ class SeedRecovery:
         faulty_holders: holders that sent invalid shares.
     """
 
-    def __init__(self, locked: MaskedSum, threshold: int) -> None:
-        self.locked = locked
+    def __init__(self, masked_sum: MaskedSum, threshold: int) -> None:
+        self.masked_sum = masked_sum
         self._threshold = threshold
-        self._unlocks: dict[NodeName, UnmaskShares] = {}
-        self._locks: dict[NodeName, bytes] = {}
-        self.liars: set[NodeName] = set()
+        self._messages: dict[NodeName, UnmaskShares] = {}
+        self._seeds: dict[NodeName, bytes] = {}
+        self.faulty_holders: set[NodeName] = set()
 
-    def take(self, holder: NodeName, unlock: UnmaskShares) -> None:
+    def add_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Add a holder's shares. Only its first message is used."""
-        if holder in self.locked.holders and holder not in self._unlocks:
-            self._unlocks[holder] = unlock
-            for place, member in enumerate(self.locked.members):
-                if member not in self._locks:
-                    self._recover(place, member)
+        if holder in self.masked_sum.holders and holder not in self._messages:
+            self._messages[holder] = message
+            for index, member in enumerate(self.masked_sum.members):
+                if member not in self._seeds:
+                    self._recover(index, member)
 
-    def locks(self) -> Sequence[bytes] | None:
+    def seeds(self) -> Sequence[bytes] | None:
         """Return all seeds in the order of the members, or None while any is missing."""
-        found = [self._locks.get(member) for member in self.locked.members]
-        return None if None in found else [lock for lock in found if lock is not None]
+        seeds = [self._seeds.get(member) for member in self.masked_sum.members]
+        return None if None in seeds else [seed for seed in seeds if seed is not None]
 
-    def _recover(self, place: int, member: NodeName) -> None:
+    def _recover(self, index: int, member: NodeName) -> None:
         """Try to recover a member's seed, from the member's own message or from enough shares."""
-        held = {
-            self.locked.holders.index(holder) + 1: unlock.shares[place]
-            for holder, unlock in self._unlocks.items()
-            if len(unlock.shares) == len(self.locked.members)
+        received = {
+            self.masked_sum.holders.index(holder) + 1: message.shares[index]
+            for holder, message in self._messages.items()
+            if len(message.shares) == len(self.masked_sum.members)
         }
-        own = self._unlocks.get(member)
-        checks = Counter(share[:CHECK_BYTES] for share in held.values())
+        member_message = self._messages.get(member)
+        commitments = Counter(share[:COMMITMENT_BYTES] for share in received.values())
         # Require two holders to agree on the commitment: a member could send a seed other than the one it masked with.
-        for check in (each for each, count in checks.items() if count >= min(2, len(self.locked.holders))):
-            if own is not None and check_of(own.lock) == check:
-                self._locks[member] = own.lock
+        for commitment in (
+            candidate for candidate, count in commitments.items() if count >= min(2, len(self.masked_sum.holders))
+        ):
+            if member_message is not None and seed_commitment(member_message.lock) == commitment:
+                self._seeds[member] = member_message.lock
                 return
-            shares = {x: share[CHECK_BYTES:] for x, share in held.items() if share[:CHECK_BYTES] == check}
+            shares = {
+                x: share[COMMITMENT_BYTES:] for x, share in received.items() if share[:COMMITMENT_BYTES] == commitment
+            }
             # Try all shares first: a sum stored by an earlier version may have a lower threshold.
-            some_of = itertools.chain([tuple(shares)], itertools.combinations(sorted(shares), self._threshold))
-            for tried, some in enumerate(itertools.islice(some_of, _TRIES)):
-                chosen = {x: shares[x] for x in some}
-                lock = combine(chosen)
-                if lock is not None and check_of(lock) == check:
-                    self._locks[member] = lock
-                    if tried:
-                        true = {x for x in shares if value_at(x, chosen) == int.from_bytes(shares[x], "big")}
-                        self.liars |= {self.locked.holders[x - 1] for x in shares.keys() - true}
+            subsets = itertools.chain([tuple(shares)], itertools.combinations(sorted(shares), self._threshold))
+            for attempt, subset in enumerate(itertools.islice(subsets, _MAX_SUBSETS)):
+                chosen = {x: shares[x] for x in subset}
+                seed = combine_shares(chosen)
+                if seed is not None and seed_commitment(seed) == commitment:
+                    self._seeds[member] = seed
+                    if attempt:
+                        valid = {x for x in shares if interpolate(x, chosen) == int.from_bytes(shares[x], "big")}
+                        self.faulty_holders |= {self.masked_sum.holders[x - 1] for x in shares.keys() - valid}
                     return

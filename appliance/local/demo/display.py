@@ -14,10 +14,10 @@ from rich.text import Text
 
 from appliance.common.ids import NodeName
 from appliance.local import paper_results
-from appliance.local.timeline import LETTERS, Row
+from appliance.local.timeline import ROLE_LETTERS, TimelineRow
 from appliance.operator.views import LineageEntry, Status, UpdateView
 
-_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", "dead": "red"}
+_ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", "dead": "red"}
 
 
 class ConsoleDisplay:
@@ -35,17 +35,17 @@ class ConsoleDisplay:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._live is not None:
             self._live.stop()
 
-    def say(self, text: str, *, loud: bool = False) -> None:
+    def log(self, text: str, *, important: bool = False) -> None:
         """Print an event with the elapsed time."""
         line = f"{time.monotonic() - self._started:6.1f} s  {text}"
-        self._console.print(line, style="bold" if loud else None, highlight=False, soft_wrap=True)
+        self._console.print(line, style="bold" if important else None, highlight=False, soft_wrap=True)
 
-    def show(self, states: dict[NodeName, Status | None]) -> None:
+    def show_statuses(self, states: dict[NodeName, Status | None]) -> None:
         """Redraw the table of nodes."""
         if self._live is None:
             return
@@ -53,26 +53,26 @@ class ConsoleDisplay:
         for heading in ("node", "role", "term", "round", "accuracy", "training", "peers"):
             table.add_column(heading, no_wrap=True)
         for name, state in states.items():
-            table.add_row(*_cells(name, state))
+            table.add_row(*_node_cells(name, state))
         self._live.update(Padding(table, (1, 0, 0, 2)), refresh=True)
 
 
-def _cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBar, ...]:
+def _node_cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBar, ...]:
     if state is None:
         return (Text(name, style="red"), Text("no response", style="red"), *[Text("")] * 5)
     accuracy = "" if state.judged is None else f"{state.judged.metrics.accuracy:.2%}"
     training: Text | ProgressBar = Text("")
     if state.progress is not None:
         training = ProgressBar(total=1.0, completed=state.progress, width=14, complete_style="green")
-    up = sum(condition == "up" for condition in state.peers.values())
+    peers_up = sum(peer_state == "up" for peer_state in state.peers.values())
     return (
         Text(name, style="bold"),
-        Text(state.role, style=_STYLES[state.role]),
+        Text(state.role, style=_ROLE_STYLES[state.role]),
         Text(str(state.term)),
         Text(str(state.round)),
         Text(accuracy),
         training,
-        Text(f"{up}/{len(state.peers)} up"),
+        Text(f"{peers_up}/{len(state.peers)} up"),
     )
 
 
@@ -112,7 +112,7 @@ def table_one(
     return table
 
 
-def table_two(rows: list[Row]) -> Table:
+def table_two(rows: list[TimelineRow]) -> Table:
     """Build the paper's Table II: each node's role after each event, as follower (F), candidate (C) or leader (L)."""
     table = Table(box=SIMPLE_HEAD, title="Table II: F follower, C candidate, L leader, - dead", title_justify="left")
     table.add_column("time", justify="right")
@@ -120,13 +120,15 @@ def table_two(rows: list[Row]) -> Table:
     table.add_column("term", justify="right")
     for name in rows[0].states:
         table.add_column(name, justify="center")
-    before: set[NodeName] = set()
+    previous_leaders: set[NodeName] = set()
     for row in rows:
-        leaders = {name for name, letter in row.states.items() if letter == LETTERS["leader"]}
+        leaders = {name for name, letter in row.states.items() if letter == ROLE_LETTERS["leader"]}
         # Show a stale leader, which has not yet seen its successor's term, as a follower.
-        leads = leaders - before or leaders
-        before = leaders
-        letters = {**row.states, **dict.fromkeys(leaders - leads, LETTERS["follower"])}
-        states = [Text(letter, style="bold green" if name in leads else "") for name, letter in letters.items()]
-        table.add_row(f"{row.after_s:.1f} s", row.what, str(row.term), *states)
+        current_leaders = leaders - previous_leaders or leaders
+        previous_leaders = leaders
+        letters = {**row.states, **dict.fromkeys(leaders - current_leaders, ROLE_LETTERS["follower"])}
+        states = [
+            Text(letter, style="bold green" if name in current_leaders else "") for name, letter in letters.items()
+        ]
+        table.add_row(f"{row.after_s:.1f} s", row.event, str(row.term), *states)
     return table

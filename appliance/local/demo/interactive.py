@@ -18,44 +18,44 @@ from aiohttp import web
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.http.server import served, tcp_listener
+from appliance.http.server import serve_routes, tcp_listener
 from appliance.local.cluster import LocalCluster, NodeProcess
-from appliance.local.cluster_checks import statuses, until
-from appliance.operator.console import page
-from appliance.operator.server import LOOPBACK, refuse_foreign_pages
+from appliance.local.cluster_checks import fetch_statuses, wait_until
+from appliance.operator.console import page_routes
+from appliance.operator.server import LOOPBACK, reject_cross_origin
 from appliance.operator.views import Status
 
-BACK_AFTER_S = 15.0
+RESTART_DELAY_S = 15.0
 """Delay before a dead node is restarted automatically."""
-LOOK_EVERY_S = 0.2
-ELECTED_WITHIN_S = 20.0
+POLL_INTERVAL_S = 0.2
+ELECTION_TIMEOUT_S = 20.0
 
 
-class Keeper:
+class NodeSupervisor:
     """Kills and restarts the nodes of a cluster. All methods run on one event loop, in the main thread."""
 
-    def __init__(self, cluster: LocalCluster, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LocalCluster, report: Callable[[str], None]) -> None:
         """``report`` prints a message for the user who started the demo."""
         self._cluster = cluster
-        self._say = say
+        self._report = report
         self._dead_since: dict[NodeName, float] = {}
-        self._started: dict[NodeName, float] = {}
+        self._started_at: dict[NodeName, float] = {}
 
-    def living(self) -> list[NodeProcess]:
+    def running_nodes(self) -> list[NodeProcess]:
         """Return the running nodes, longest uptime first."""
         running = [node for node in self._cluster.nodes if node.is_running]
-        return sorted(running, key=lambda node: self._started.get(node.name, 0.0))
+        return sorted(running, key=lambda node: self._started_at.get(node.name, 0.0))
 
-    async def keep(self) -> None:
+    async def supervise(self) -> None:
         """Restart every node that has been dead for ``RESTART_DELAY_S``. Never returns."""
         while True:
             now = time.monotonic()
             for node in self._cluster.nodes:
                 if node.is_running:
                     self._dead_since.pop(node.name, None)
-                elif now - self._dead_since.setdefault(node.name, now) > BACK_AFTER_S:
+                elif now - self._dead_since.setdefault(node.name, now) > RESTART_DELAY_S:
                     self.start(node.name)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def start(self, name: NodeName) -> None:
         """Start a node unless it is running. Raises OperatorError if the name is unknown."""
@@ -64,9 +64,9 @@ class Keeper:
             raise OperatorError(f"there is no node {name}")
         if not node.is_running:
             node.start()
-            self._started[name] = time.monotonic()
+            self._started_at[name] = time.monotonic()
             self._dead_since.pop(name, None)
-            self._say(f"{name} restarted")
+            self._report(f"{name} restarted")
 
     async def kill_leader(self) -> str:
         """Kill the leader with SIGKILL, and return a message with the new leader and the failover time.
@@ -74,76 +74,79 @@ class Keeper:
         Raises:
             OperatorError: there is no leader, or the remaining nodes would not form a quorum.
         """
-        seen = await asyncio.to_thread(statuses, self.living())
-        leader = self._leader(seen)
-        needed = len(self._cluster.nodes) // 2 + 1
-        if len(seen) <= needed:
+        reports = await asyncio.to_thread(fetch_statuses, self.running_nodes())
+        leader = self._find_leader(reports)
+        quorum = len(self._cluster.nodes) // 2 + 1
+        if len(reports) <= quorum:
             raise OperatorError(
-                f"{leader.name} was not killed: {len(seen)} of {len(self._cluster.nodes)} nodes are up, and a quorum "
-                f"needs {needed}. The others restart in a few seconds."
+                f"{leader.name} was not killed: {len(reports)} of {len(self._cluster.nodes)} nodes are up, and a quorum "
+                f"needs {quorum}. The others restart in a few seconds."
             )
-        term = max(status.term for status in seen)
-        killed = time.monotonic()
+        term = max(status.term for status in reports)
+        killed_at = time.monotonic()
         leader.kill()
-        self._say(f"killed the leader, {leader.name}")
-        found = partial(self._successor, term)
-        successor = await asyncio.to_thread(until, found, "a new leader", ELECTED_WITHIN_S)
-        text = f"{successor} took over {time.monotonic() - killed:.2f} s after {leader.name} was killed."
-        self._say(text)
+        self._report(f"killed the leader, {leader.name}")
+        find_successor = partial(self._find_successor, term)
+        successor = await asyncio.to_thread(wait_until, find_successor, "a new leader", ELECTION_TIMEOUT_S)
+        text = f"{successor} took over {time.monotonic() - killed_at:.2f} s after {leader.name} was killed."
+        self._report(text)
         return text
 
-    def _leader(self, seen: list[Status]) -> NodeProcess:
-        newest = max((status for status in seen if status.leader), key=lambda status: status.term, default=None)
+    def _find_leader(self, reports: list[Status]) -> NodeProcess:
+        newest = max((status for status in reports if status.leader), key=lambda status: status.term, default=None)
         leader = None if newest is None or newest.leader is None else self._cluster[newest.leader]
         if leader is None or not leader.is_running:
             raise OperatorError("There is no leader: wait for the election.")
         return leader
 
-    def _successor(self, term: int) -> NodeName | None:
+    def _find_successor(self, term: int) -> NodeName | None:
         """Return the leader of a term after ``term``, if there is one."""
-        return next((status.leader for status in statuses(self.living()) if status.term > term and status.leader), None)
+        return next(
+            (status.leader for status in fetch_statuses(self.running_nodes()) if status.term > term and status.leader),
+            None,
+        )
 
 
 PORT = 7070
 """The preferred port. If it is in use, the OS picks another."""
-RETRY_S = 0.05
-SILENT_S = 4.0
+RETRY_INTERVAL_S = 0.05
+READ_TIMEOUT_S = 4.0
 """A node sends an event every two seconds, so it is considered dead after this long without one."""
-LONGEST_EVENT = 1 << 20
+MAX_EVENT_BYTES = 1 << 20
 
 
 @contextlib.asynccontextmanager
-async def front(keeper: Keeper) -> AsyncIterator[str]:
+async def serve_console(supervisor: NodeSupervisor) -> AsyncIterator[str]:
     """Serve the console for the duration of the context, and yield its URL."""
     try:
         listener = tcp_listener("the demo console's port", LOOPBACK, PORT)
     except OperatorError:
         listener = tcp_listener("the demo console's port", LOOPBACK, 0)
-    timeout = aiohttp.ClientTimeout(total=None, sock_read=SILENT_S)
-    async with aiohttp.ClientSession(timeout=timeout, read_bufsize=LONGEST_EVENT) as session:
-        nodes = _Nodes(keeper, session)
+    timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT_S)
+    async with aiohttp.ClientSession(timeout=timeout, read_bufsize=MAX_EVENT_BYTES) as session:
+        proxy = _NodeProxy(supervisor, session)
         routes = [
-            *page(is_demo=True),
-            web.get("/v1/events", nodes.events),
-            web.get("/{path:v1/.+|metrics|healthz}", nodes.read),
-            *_orders(keeper),
+            *page_routes(is_demo=True),
+            web.get("/v1/events", proxy.stream_events),
+            web.get("/{path:v1/.+|metrics|healthz}", proxy.proxy_get),
+            *_control_routes(supervisor),
         ]
-        async with served(listener, routes, refuse_foreign_pages):
+        async with serve_routes(listener, routes, reject_cross_origin):
             yield f"http://{LOOPBACK}:{listener.getsockname()[1]}"
 
 
-def _orders(keeper: Keeper) -> list[web.RouteDef]:
+def _control_routes(supervisor: NodeSupervisor) -> list[web.RouteDef]:
     """Return the routes for the console's kill and start buttons. Response bodies are messages for the user."""
 
     async def kill(_: web.Request) -> web.Response:
         try:
-            return web.Response(text=await keeper.kill_leader())
+            return web.Response(text=await supervisor.kill_leader())
         except OperatorError as error:
             return web.Response(status=409, text=str(error))
 
     async def start(request: web.Request) -> web.Response:
         try:
-            keeper.start(request.match_info["node"])
+            supervisor.start(request.match_info["node"])
         except OperatorError as error:
             return web.Response(status=404, text=str(error))
         return web.Response(status=202)
@@ -151,14 +154,14 @@ def _orders(keeper: Keeper) -> list[web.RouteDef]:
     return [web.post("/demo/kill", kill), web.post("/demo/start/{node}", start)]
 
 
-class _Nodes:
+class _NodeProxy:
     """Proxies requests to a running node, and fails over to another if that node dies."""
 
-    def __init__(self, keeper: Keeper, session: aiohttp.ClientSession) -> None:
-        self._keeper = keeper
+    def __init__(self, supervisor: NodeSupervisor, session: aiohttp.ClientSession) -> None:
+        self._supervisor = supervisor
         self._session = session
 
-    async def events(self, request: web.Request) -> web.StreamResponse:
+    async def stream_events(self, request: web.Request) -> web.StreamResponse:
         """Stream server-sent events until the client disconnects."""
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-cache"})
         await response.prepare(request)
@@ -170,58 +173,58 @@ class _Nodes:
 
     async def _all_events(self) -> AsyncGenerator[bytes]:
         while True:
-            for node in self._keeper.living():
-                async with contextlib.aclosing(self._events_of(node)) as events:
+            for node in self._supervisor.running_nodes():
+                async with contextlib.aclosing(self._node_events(node)) as events:
                     async for event in events:
                         yield event
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def _events_of(self, node: NodeProcess) -> AsyncGenerator[bytes]:
+    async def _node_events(self, node: NodeProcess) -> AsyncGenerator[bytes]:
         """Yield a node's events until it dies. Drop a partial event, which would corrupt the next node's first."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-            async with self._session.get(f"{_address(node)}/v1/events") as answer:
-                while answer.ok and (event := await answer.content.readuntil(b"\n\n")).endswith(b"\n\n"):
+            async with self._session.get(f"{_node_url(node)}/v1/events") as upstream:
+                while upstream.ok and (event := await upstream.content.readuntil(b"\n\n")).endswith(b"\n\n"):
                     yield event
 
-    async def read(self, request: web.Request) -> web.Response:
+    async def proxy_get(self, request: web.Request) -> web.Response:
         """Proxy a GET request to the first node that responds."""
-        for node in self._keeper.living():
+        for node in self._supervisor.running_nodes():
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                async with self._session.get(_address(node) + request.path_qs) as answer:
+                async with self._session.get(_node_url(node) + request.path_qs) as upstream:
                     return web.Response(
-                        status=answer.status,
-                        body=await answer.read(),
-                        headers={"Content-Type": answer.headers["Content-Type"]},
+                        status=upstream.status,
+                        body=await upstream.read(),
+                        headers={"Content-Type": upstream.headers["Content-Type"]},
                     )
         return web.Response(status=503, text="no node is responding yet\n")
 
 
-def _address(node: NodeProcess) -> str:
+def _node_url(node: NodeProcess) -> str:
     return f"http://{LOOPBACK}:{node.config.operator.port}"
 
 
-async def stay(cluster: LocalCluster, say: Callable[[str], None]) -> None:
+async def run_interactive(cluster: LocalCluster, report: Callable[[str], None]) -> None:
     """Serve the console and restart dead nodes. Never returns. ``report`` prints a message for the user."""
-    keeper = Keeper(cluster, say)
-    async with front(keeper) as address:
-        say(invitation(address, os.environ))
+    supervisor = NodeSupervisor(cluster, report)
+    async with serve_console(supervisor) as address:
+        report(startup_message(address, os.environ))
         if has_display(os.environ):
             threading.Thread(target=webbrowser.open, args=(address,), daemon=True).start()
-        await keeper.keep()
+        await supervisor.supervise()
 
 
-def invitation(address: str, environment: Mapping[str, str]) -> str:
+def startup_message(address: str, environment: Mapping[str, str]) -> str:
     """Return the startup message: the console's URL and, in an SSH session, the port forwarding command."""
     lines = [
         "",
         f"    {address}",
         "",
         "Kill the leader on this page, and watch training continue.",
-        f"A dead node restarts automatically after {BACK_AFTER_S:.0f} s. Press Ctrl-C to stop.",
+        f"A dead node restarts automatically after {RESTART_DELAY_S:.0f} s. Press Ctrl-C to stop.",
     ]
     if connection := environment.get("SSH_CONNECTION"):
-        place, host = urlsplit(address), connection.split()[2]
-        lines.append(f"On your own machine, first run: ssh -L {place.port}:{place.netloc} {host}")
+        url, host = urlsplit(address), connection.split()[2]
+        lines.append(f"On your own machine, first run: ssh -L {url.port}:{url.netloc} {host}")
     return "\n".join([*lines, ""])
 
 

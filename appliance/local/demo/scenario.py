@@ -11,18 +11,24 @@ from typing import Protocol, TypeVar
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
 from appliance.common.settings import Data, Delivery, Privacy, Rounds, Training
-from appliance.config.cluster_init import ClusterPlan, privacy_for
-from appliance.local.cluster import LocalCluster, NodeProcess, free_base_port
-from appliance.local.cluster_checks import all_have, elections, fullest, trains_again, until
+from appliance.config.cluster_init import ClusterPlan, default_privacy
+from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
+from appliance.local.cluster_checks import (
+    all_have_version,
+    fetch_elections,
+    is_retraining,
+    most_complete_lineage,
+    wait_until,
+)
 from appliance.local.timeline import Timeline
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status, UpdateView
 
-PAPERS = Privacy("sealed", trusted_sites=True)
+PAPER_PRIVACY = Privacy("sealed", trusted_sites=True)
 """The paper's sealed exchange, in which the aggregator can read every update."""
 
 
-def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> ClusterPlan:
+def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = False) -> ClusterPlan:
     """Return the plan for a demo cluster on free ports.
 
     Args:
@@ -31,10 +37,10 @@ def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> Clust
             minutes. It uses secure aggregation, like clusters from ``init``. Otherwise the paper's exchange is used.
     """
     rounds = Rounds(interval_s=0.0, deadline_s=60.0)
-    privacy, delivery = PAPERS, Delivery(window_s=0.2)
-    if stays:
+    privacy, delivery = PAPER_PRIVACY, Delivery(window_s=0.2)
+    if interactive:
         rounds = Rounds(interval_s=3.0, deadline_s=20.0)
-        privacy, delivery = privacy_for(nodes), Delivery()
+        privacy, delivery = default_privacy(nodes), Delivery()
         training = Training(epochs=1, batch_size=32, learning_rate=1e-5)
     elif mnist:
         training = Training()
@@ -43,7 +49,7 @@ def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> Clust
         training = Training(epochs=15, batch_size=32)
     return ClusterPlan(
         nodes=nodes,
-        base_port=free_base_port(nodes),
+        base_port=find_free_base_port(nodes),
         name="demo",
         data=Data(source="mnist" if mnist else "digits", path=mnist),
         rounds=rounds,
@@ -55,25 +61,25 @@ def plan(nodes: int, mnist: Path | None = None, *, stays: bool = False) -> Clust
 
 T = TypeVar("T")
 
-POLL_S = 0.05
-WITHIN_S = 120.0
+POLL_INTERVAL_S = 0.05
+STEP_TIMEOUT_S = 120.0
 """Timeout for each step and each round: twice the demo's round deadline."""
 ROUNDS_BEFORE_KILL = 2
 
-_COUNTED = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
+_WAITING_FOR_UPDATES = re.compile(r"waiting for updates of round (\d+): (\d+) of \d+")
 
 
 class Display(Protocol):
     """Output interface of the demo."""
 
-    def say(self, text: str, *, loud: bool = False) -> None:
+    def log(self, text: str, *, important: bool = False) -> None:
         """Print a permanent event line, emphasized if ``important``."""
 
-    def show(self, states: dict[NodeName, Status | None]) -> None:
+    def show_statuses(self, states: dict[NodeName, Status | None]) -> None:
         """Replace the displayed node statuses."""
 
 
-class Story:
+class DemoScenario:
     """One run of the scripted demo. ``run`` raises OperatorError as soon as a step fails."""
 
     def __init__(self, cluster: LocalCluster, rounds: int, display: Display) -> None:
@@ -83,7 +89,7 @@ class Story:
         self._display = display
         self._pool = ThreadPoolExecutor(len(cluster.nodes), "poll")
         self._started = time.monotonic()
-        self._states: dict[NodeName, Status | None] = {}
+        self._statuses: dict[NodeName, Status | None] = {}
         self._version = -1
         self.timeline = Timeline([node.name for node in cluster.nodes], time.time())
         self.updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
@@ -91,17 +97,17 @@ class Story:
         self.election_s = self.recovery_s = 0.0
         self.killed_in_round = 0
 
-    def perform(self) -> None:
+    def run(self) -> None:
         """Run all steps."""
-        leader = self._until("a leader", self._agreed_leader)
-        self._display.say(f"{leader} is elected leader and becomes the aggregator")
+        leader = self._wait_until("a leader", self._agreed_leader)
+        self._display.log(f"{leader} is elected leader and becomes the aggregator")
         self.wait_for_round(ROUNDS_BEFORE_KILL)
         victim = self._kill_leader_in_mid_round()
-        self._recover()
+        self._wait_for_recovery()
         self._restart(victim)
         self._resign()
         self.wait_for_round(self._rounds)
-        self._until(f"{self._rounds} rounds on every node", self.is_over)
+        self._wait_until(f"{self._rounds} rounds on every node", self.is_finished)
         self.check_lineages()
         for node in self._cluster.nodes:
             self._collect_elections(node)
@@ -112,81 +118,84 @@ class Story:
     def _kill_leader_in_mid_round(self) -> NodeProcess:
         """Kill the leader after it has received some, but not all, updates of a round."""
 
-        def caught() -> tuple[NodeProcess, int, int] | None:
+        def leader_with_partial_round() -> tuple[NodeProcess, int, int] | None:
             name = self._agreed_leader()
             if name is None:
                 return None
             status = self._cluster[name].status()
-            waits = [] if status is None else [_COUNTED.match(wait.reason) for wait in status.waiting]
+            waits = [] if status is None else [_WAITING_FOR_UPDATES.match(wait.reason) for wait in status.waiting]
             counts = [(int(match[1]), int(match[2])) for match in waits if match]
             return (self._cluster[name], *counts[0]) if counts and counts[0][1] > 0 else None
 
-        victim, round_, counted = self._until("a round with some updates received", caught)
+        victim, round_, received = self._wait_until("a round with some updates received", leader_with_partial_round)
         self._collect_elections(victim)
         at = time.time()
         victim.kill()
         self.killed_in_round = round_
         self.timeline.add(at, victim.name, "dead", f"{victim.name} is killed")
         members = len(self._cluster.nodes)
-        self._display.say(
-            f"kill -9 {victim.name}, the leader, which has {counted} of {members} updates of round {round_}", loud=True
+        self._display.log(
+            f"kill -9 {victim.name}, the leader, which has {received} of {members} updates of round {round_}",
+            important=True,
         )
         return victim
 
-    def _recover(self) -> None:
+    def _wait_for_recovery(self) -> None:
         """Wait until a new leader has committed the open round without any site retraining."""
-        killed = time.monotonic()
+        killed_at = time.monotonic()
         round_ = self.killed_in_round
-        leader = self._until("a new leader", self._agreed_leader)
-        self.election_s = time.monotonic() - killed
-        self._display.say(f"{leader} is leader after {self.election_s:.2f} s, and reopens round {round_}", loud=True)
+        leader = self._wait_until("a new leader", self._agreed_leader)
+        self.election_s = time.monotonic() - killed_at
+        self._display.log(
+            f"{leader} is leader after {self.election_s:.2f} s, and reopens round {round_}", important=True
+        )
         self.wait_for_round(round_)
-        self.recovery_s = time.monotonic() - killed
-        self._display.say(f"recovered {self.recovery_s:.2f} s after the kill: nothing is lost", loud=True)
+        self.recovery_s = time.monotonic() - killed_at
+        self._display.log(f"recovered {self.recovery_s:.2f} s after the kill: nothing is lost", important=True)
 
     def _restart(self, victim: NodeProcess) -> None:
         victim.start()
         self.timeline.add(time.time(), victim.name, "follower", f"{victim.name} is restarted")
-        self._display.say(f"{victim.name} is restarted")
+        self._display.log(f"{victim.name} is restarted")
 
         def caught_up() -> bool:
             newest = self._newest_model()
-            state = self._states.get(victim.name)
+            state = self._statuses.get(victim.name)
             return newest is not None and newest.updates == len(self._cluster.nodes) and state is not None
 
-        self._until(f"{victim.name} to rejoin", caught_up)
-        self._display.say(f"{victim.name} has caught up and participates again")
+        self._wait_until(f"{victim.name} to rejoin", caught_up)
+        self._display.log(f"{victim.name} has caught up and participates again")
 
     def _resign(self) -> None:
         """Ask the leader to resign, as an operator would, and wait for a new leader."""
-        before = self._until("a leader", self._agreed_leader)
-        self.timeline.add(time.time(), before, "leader", f"{before} resigns")
-        NodeApi(self._cluster[before].config.state).resign()
-        self._display.say(f"{before} is asked to resign")
+        old_leader = self._wait_until("a leader", self._agreed_leader)
+        self.timeline.add(time.time(), old_leader, "leader", f"{old_leader} resigns")
+        NodeApi(self._cluster[old_leader].config.state).resign()
+        self._display.log(f"{old_leader} is asked to resign")
 
         def successor() -> NodeName | None:
             leader = self._agreed_leader()
-            return leader if leader != before else None
+            return leader if leader != old_leader else None
 
-        after = self._until("another leader", successor)
-        self._display.say(f"{after} is the new leader")
+        new_leader = self._wait_until("another leader", successor)
+        self._display.log(f"{new_leader} is the new leader")
 
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Return whether every node has committed all rounds, and Table I is complete for one of them."""
-        return all_have(self._rounds, self._states.values()) and self.table_round() is not None
+        return all_have_version(self._rounds, self._statuses.values()) and self.table_round() is not None
 
     def table_round(self) -> Round | None:
         """Return the round for Table I: the latest evaluated round for which every node's update was observed."""
         self._newest_model()
-        judged = {model.round for model in self.lineage if model.metrics is not None}
+        evaluated = {model.round for model in self.lineage if model.metrics is not None}
         complete = {round_ for round_, updates in self.updates.items() if len(updates) == len(self._cluster.nodes)}
-        return max(judged & complete, default=None)
+        return max(evaluated & complete, default=None)
 
     def check_lineages(self) -> None:
         """Raise OperatorError unless the nodes' lineages are prefixes of each other and cover all rounds."""
         lineages = {node.name: node.lineage() for node in self._cluster.nodes}
         shortest = min(len(lineage) for lineage in lineages.values())
-        self.lineage = fullest(lineages.values())
+        self.lineage = most_complete_lineage(lineages.values())
         for name, lineage in lineages.items():
             if any(model.digest != other.digest for model, other in zip(lineage, self.lineage, strict=False)):
                 raise OperatorError(f"the lineage of {name} differs from that of the other nodes")
@@ -195,39 +204,39 @@ class Story:
 
     def _stop(self) -> None:
         codes = self._cluster.stop()
-        wrong = {name: code for name, code in codes.items() if code != 0}
-        if wrong:
-            raise OperatorError(f"these nodes did not exit cleanly: {wrong}")
-        self._display.say("all nodes have stopped")
+        failed = {name: code for name, code in codes.items() if code != 0}
+        if failed:
+            raise OperatorError(f"these nodes did not exit cleanly: {failed}")
+        self._display.log("all nodes have stopped")
 
     # --- polling -----------------------------------------------------------------------------------------------------
 
     def wait_for_round(self, last: Round) -> None:
         """Wait until this round is committed. The timeout is per round, since the total depends on the machine."""
         while self._version < last:
-            following = self._version + 1
-            self._until(f"round {following}", lambda: self._version >= following)  # noqa: B023 - called immediately
+            next_round = self._version + 1
+            self._wait_until(f"round {next_round}", lambda: self._version >= next_round)  # noqa: B023 - called immediately
 
-    def _until(self, what: str, condition: Callable[[], T | None]) -> T:
+    def _wait_until(self, description: str, condition: Callable[[], T | None]) -> T:
         """Poll all nodes until ``condition`` returns a truthy value, and return that."""
 
-        def polled() -> T | None:
+        def poll_and_check() -> T | None:
             self.poll()
             return condition()
 
-        return until(polled, what, WITHIN_S, POLL_S)
+        return wait_until(poll_and_check, description, STEP_TIMEOUT_S, POLL_INTERVAL_S)
 
     def poll(self) -> None:
         """Fetch every node's status once, and display it along with any new events."""
         nodes = self._cluster.nodes
-        seen = self._pool.map(lambda node: node.status(), nodes)
-        self._states = dict(zip((node.name for node in nodes), seen, strict=True))
-        for name, state in self._states.items():
-            if state is not None and trains_again(state):
+        reports = self._pool.map(lambda node: node.status(), nodes)
+        self._statuses = dict(zip((node.name for node in nodes), reports, strict=True))
+        for name, state in self._statuses.items():
+            if state is not None and is_retraining(state):
                 raise OperatorError(f"{name} is retraining for round {state.round}: its pending update was lost")
             if state is not None and state.update is not None:
                 self.updates[state.update.round][name] = state.update
-        self._display.show(self._states)
+        self._display.show_statuses(self._statuses)
         newest = self._newest_model()
         if newest is not None and newest.version > self._version:
             self._version = newest.version
@@ -236,12 +245,12 @@ class Story:
                 text += f"; version {newest.version - 1} has accuracy {self.lineage[-2].accuracy:.2%}"
             else:
                 text = "the initial model is committed as version 0"
-            self._display.say(text)
+            self._display.log(text)
 
     def _newest_model(self) -> LineageEntry | None:
         """Return the newest committed model that any node has in its lineage."""
         versions = {
-            state.model.version: name for name, state in self._states.items() if state is not None and state.model
+            state.model.version: name for name, state in self._statuses.items() if state is not None and state.model
         }
         if not versions:
             return None
@@ -255,16 +264,16 @@ class Story:
 
     def _agreed_leader(self) -> NodeName | None:
         """Return the leader that all running nodes follow, or None if they don't agree."""
-        leaders = {state.leader for state in self._states.values() if state is not None}
+        leaders = {state.leader for state in self._statuses.values() if state is not None}
         running = {node.name for node in self._cluster.nodes if node.is_running}
-        answered = {name for name, state in self._states.items() if state is not None}
-        if len(leaders) != 1 or answered != running:
+        responding = {name for name, state in self._statuses.items() if state is not None}
+        if len(leaders) != 1 or responding != running:
             return None
         leader = leaders.pop()
         return leader if leader in running else None
 
     def _collect_elections(self, node: NodeProcess) -> None:
-        self.timeline.add_elections(node.name, elections(node))
+        self.timeline.add_elections(node.name, fetch_elections(node))
 
     def close(self) -> None:
         """Shut down the polling threads."""

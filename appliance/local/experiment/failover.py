@@ -9,17 +9,17 @@ from msgspec import Struct
 from appliance.common.ids import NodeName
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster, NodeProcess
-from appliance.local.cluster_checks import Safety, leader_of_all, statuses, until
-from appliance.local.experiment.result import Bins, Histogram, ReportTable, Result
+from appliance.local.cluster_checks import SafetyChecker, agreed_leader, fetch_statuses, wait_until
+from appliance.local.experiment.result import Histogram, HistogramSeries, ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
-from appliance.local.experiment.statistics import Durations
+from appliance.local.experiment.statistics import DurationStats
 
-SETTLES_WITHIN_S = 3.0
+MAX_KILL_DELAY_S = 3.0
 """Upper bound of the random delay before each leader is killed."""
-LEADER_STEP_S, MODEL_STEP_S = 0.1, 0.25
+LEADER_BIN_WIDTH_S, MODEL_BIN_WIDTH_S = 0.1, 0.25
 
 
-class Kill(Struct, frozen=True):
+class FailoverSample(Struct, frozen=True):
     """One failover: seconds from the kill to a new leader, and to the next committed global model."""
 
     victim: NodeName
@@ -27,69 +27,69 @@ class Kill(Struct, frozen=True):
     model_s: float
 
 
-def failover(laboratory: ExperimentRunner, kills: int, seed: int) -> Result:
+def failover(runner: ExperimentRunner, kills: int, seed: int) -> Result:
     """Kill the leader ``kills`` times and measure each failover. Raises OperatorError."""
-    chance, safety = random.Random(seed), Safety()  # noqa: S311 - only used for the kill times
-    seen = []
-    with laboratory.running(laboratory.new_cluster(laboratory.flat_out())) as cluster:
+    rng, safety = random.Random(seed), SafetyChecker()  # noqa: S311 - only used for the kill times
+    samples = []
+    with runner.running(runner.new_cluster(runner.continuous_training_plan())) as cluster:
         for number in range(kills):
-            laboratory.reporter.step("kill -9 the leader", number, kills)
-            victim = leader_to_kill(cluster, chance, safety)
+            runner.reporter.step("kill -9 the leader", number, kills)
+            victim = leader_to_kill(cluster, rng, safety)
             kill = kill_and_time(cluster, victim)
-            laboratory.reporter.say(
+            runner.reporter.log(
                 f"kill {number + 1} of {kills}: {kill.victim}, leader {kill.leader_s:.2f} s, model {kill.model_s:.2f} s"
             )
             victim.start()
-            seen.append(kill)
-        until(lambda: leader_of_all(cluster, version=1), "all nodes to be up again")
-        safety.look(cluster.nodes)
-    return result_of(seen, safety.problems, data=laboratory.data.source, seed=seed)
+            samples.append(kill)
+        wait_until(lambda: agreed_leader(cluster, version=1), "all nodes to be up again")
+        safety.check(cluster.nodes)
+    return build_result(samples, safety.violations, data=runner.data.source, seed=seed)
 
 
-def leader_to_kill(cluster: LocalCluster, chance: random.Random, safety: Safety) -> NodeProcess:
+def leader_to_kill(cluster: LocalCluster, rng: random.Random, safety: SafetyChecker) -> NodeProcess:
     """Wait until the cluster is healthy, sleep for a random time, and return the leader."""
     while True:
-        leader = until(lambda: leader_of_all(cluster, version=1), "all nodes up, with a leader and a model")
-        time.sleep(chance.uniform(0.0, SETTLES_WITHIN_S))
-        safety.look(cluster.nodes)
+        leader = wait_until(lambda: agreed_leader(cluster, version=1), "all nodes up, with a leader and a model")
+        time.sleep(rng.uniform(0.0, MAX_KILL_DELAY_S))
+        safety.check(cluster.nodes)
         status = leader.status()
         if status is not None and status.role == "leader":
             return leader
 
 
-def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> Kill:
+def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> FailoverSample:
     """Kill the leader with SIGKILL and time the failover. The times include the polling interval (20 ms)."""
     survivors = [node for node in cluster.nodes if node is not victim]
-    version = max(status.model.version for status in statuses(survivors) if status.model is not None)
-    killed = time.monotonic()
+    version = max(status.model.version for status in fetch_statuses(survivors) if status.model is not None)
+    killed_at = time.monotonic()
     victim.kill()
 
-    def led() -> bool:
-        return any(status.leader not in (None, victim.name) for status in statuses(survivors))
+    def has_new_leader() -> bool:
+        return any(status.leader not in (None, victim.name) for status in fetch_statuses(survivors))
 
-    def committed() -> bool:
-        return any(status.model is not None and status.model.version > version for status in statuses(survivors))
+    def has_new_model() -> bool:
+        return any(status.model is not None and status.model.version > version for status in fetch_statuses(survivors))
 
-    until(led, "a new leader")
-    election = time.monotonic() - killed
-    until(committed, "the next committed model")
-    return Kill(victim.name, election, time.monotonic() - killed)
+    wait_until(has_new_leader, "a new leader")
+    election_s = time.monotonic() - killed_at
+    wait_until(has_new_model, "the next committed model")
+    return FailoverSample(victim.name, election_s, time.monotonic() - killed_at)
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
-def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed: int) -> Result:
+def build_result(kills: Sequence[FailoverSample], violations: Sequence[str], *, data: str, seed: int) -> Result:
     """Summarize the failovers."""
     leader_s, model_s = [kill.leader_s for kill in kills], [kill.model_s for kill in kills]
-    leaders, models = Durations.of(leader_s), Durations.of(model_s)
-    safe = "no lineage forked and no term had two leaders" if not problems else "; ".join(problems)
+    leaders, models = DurationStats.from_values(leader_s), DurationStats.from_values(model_s)
+    safety_summary = "no lineage forked and no term had two leaders" if not violations else "; ".join(violations)
     return Result(
         name="failover",
         title="Failover: killing the leader during training",
         method=[
             f"Five node processes train on {data} in back-to-back rounds, with default consensus settings. The leader "
-            f"is killed with SIGKILL {len(kills)} times, at a random time 0 to {SETTLES_WITHIN_S:g} s after all nodes "
+            f"is killed with SIGKILL {len(kills)} times, at a random time 0 to {MAX_KILL_DELAY_S:g} s after all nodes "
             "are up and follow it. The surviving nodes are polled every 20 ms for the leader and the committed "
             "model. Then the killed node is restarted.",
             "The paper shut its leader down deliberately, once, and does not say which event ended its measurement.",
@@ -99,9 +99,9 @@ def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed
             f"{leaders.p90:.2f} s, worst {leaders.worst:.2f} s); paper: {paper_results.NEW_LEADER_S:.0f} s.",
             f"The next global model was committed {models.median:.2f} s after the kill (median; 90 % within "
             f"{models.p90:.2f} s, worst {models.worst:.2f} s).",
-            f"Safety checks throughout the run: {safe}.",
+            f"Safety checks throughout the run: {safety_summary}.",
         ],
-        reached=not problems and leaders.worst < paper_results.NEW_LEADER_S,
+        reached=not violations and leaders.worst < paper_results.NEW_LEADER_S,
         settings={"data": data, "kills": len(kills), "seed": seed},
         rows=[
             {
@@ -129,14 +129,14 @@ def result_of(kills: Sequence[Kill], problems: Sequence[str], *, data: str, seed
                 x_label="seconds after the kill",
                 y_label="kills",
                 series=[
-                    Bins("until a new leader", leader_s, LEADER_STEP_S),
-                    Bins("until the next committed model", model_s, MODEL_STEP_S),
+                    HistogramSeries("until a new leader", leader_s, LEADER_BIN_WIDTH_S),
+                    HistogramSeries("until the next committed model", model_s, MODEL_BIN_WIDTH_S),
                 ],
             )
         ],
     )
 
 
-def _row(until_what: str, seconds: Durations, theirs: str) -> tuple[str, ...]:
-    ours = seconds.least, seconds.median, seconds.p90, seconds.worst
-    return (until_what, *(f"{value:.2f}" for value in ours), theirs)
+def _row(label: str, seconds: DurationStats, paper_value: str) -> tuple[str, ...]:
+    measured = seconds.least, seconds.median, seconds.p90, seconds.worst
+    return (label, *(f"{value:.2f}" for value in measured), paper_value)

@@ -9,25 +9,25 @@ from msgspec import Struct
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Consensus
 from appliance.local import paper_results
-from appliance.local.cluster_checks import elections, fullest, leader_of_all, until
-from appliance.local.experiment.result import ReportTable, Result, Span, Spans
+from appliance.local.cluster_checks import agreed_leader, fetch_elections, most_complete_lineage, wait_until
+from appliance.local.experiment.result import GanttChart, ReportTable, Result, Span
 from appliance.local.experiment.runner import ExperimentRunner
-from appliance.node.monitoring.history import Election
+from appliance.node.monitoring.history import RoleChange
 from appliance.operator.views import LineageEntry
 
 PERIOD_S = 5.0
 DIGITS_EPOCHS = 5
 """Few enough epochs that several rounds fit in one period."""
-LOOK_EVERY_S = 0.5
-PATIENCE = 4
+POLL_INTERVAL_S = 0.5
+TIMEOUT_FACTOR = 4
 """The timeout, as a multiple of the expected time."""
-WHOLE = 0.9
+FULL_PERIOD_FRACTION = 0.9
 """A tenure of at least this fraction of a period counts as ended by resignation. Measured on the leader's clock."""
-FAIR = 2
+MAX_SHARE_FACTOR = 2
 """Fairness limit: no node may be leader more than this many times as often as the average."""
 
 
-class Turn(Struct, frozen=True):
+class Tenure(Struct, frozen=True):
     """One node's uninterrupted time as leader.
 
     Attributes:
@@ -40,70 +40,78 @@ class Turn(Struct, frozen=True):
     end: float | None
 
     @property
-    def is_whole(self) -> bool:
+    def is_full_period(self) -> bool:
         """Whether the tenure lasted a full period, instead of being cut short by an unplanned election."""
-        return self.end is not None and self.end - self.begin >= WHOLE * PERIOD_S
+        return self.end is not None and self.end - self.begin >= FULL_PERIOD_FRACTION * PERIOD_S
 
 
-def rotation(laboratory: ExperimentRunner, periods: int) -> Result:
+def rotation(runner: ExperimentRunner, periods: int) -> Result:
     """Run five nodes for ``periods`` full leadership periods. Raises OperatorError."""
-    plan = msgspec.structs.replace(laboratory.flat_out(DIGITS_EPOCHS), consensus=Consensus(period_s=PERIOD_S))
-    said = 0
+    plan = msgspec.structs.replace(
+        runner.continuous_training_plan(DIGITS_EPOCHS), consensus=Consensus(period_s=PERIOD_S)
+    )
+    reported = 0
 
-    def enough() -> list[Turn] | None:
-        nonlocal said
-        turns = turns_of([own for node in cluster.nodes for own in elections(node) if own.node == node.name])
-        over = up_to_period([turn for turn in turns if turn.end is not None], periods)
-        for turn in over[said:]:
-            laboratory.reporter.say(f"{turn.node} was leader for {(turn.end or 0) - turn.begin:.1f} s")
-        said, whole = len(over), sum(turn.is_whole for turn in over)
-        laboratory.reporter.step(f"leader: {turns[-1].node if turns else 'none'}", whole, periods)
-        return over if whole == periods else None
+    def completed_tenures() -> list[Tenure] | None:
+        nonlocal reported
+        tenures = extract_tenures(
+            [change for node in cluster.nodes for change in fetch_elections(node) if change.node == node.name]
+        )
+        completed = first_full_periods([tenure for tenure in tenures if tenure.end is not None], periods)
+        for tenure in completed[reported:]:
+            runner.reporter.log(f"{tenure.node} was leader for {(tenure.end or 0) - tenure.begin:.1f} s")
+        reported, full_periods = len(completed), sum(tenure.is_full_period for tenure in completed)
+        runner.reporter.step(f"leader: {tenures[-1].node if tenures else 'none'}", full_periods, periods)
+        return completed if full_periods == periods else None
 
-    with laboratory.running(laboratory.new_cluster(plan)) as cluster:
-        until(lambda: leader_of_all(cluster), "all nodes to agree on a leader")
-        within_s = 60.0 + PATIENCE * periods * PERIOD_S
-        turns = until(enough, f"{periods} periods to complete", within_s, LOOK_EVERY_S)
+    with runner.running(runner.new_cluster(plan)) as cluster:
+        wait_until(lambda: agreed_leader(cluster), "all nodes to agree on a leader")
+        timeout_s = 60.0 + TIMEOUT_FACTOR * periods * PERIOD_S
+        tenures = wait_until(completed_tenures, f"{periods} periods to complete", timeout_s, POLL_INTERVAL_S)
         names = [node.name for node in cluster.nodes]
-        lineage = fullest(node.lineage() for node in cluster.nodes)
-    return result_of(turns, names, lineage, data=laboratory.data.source)
+        lineage = most_complete_lineage(node.lineage() for node in cluster.nodes)
+    return build_result(tenures, names, lineage, data=runner.data.source)
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
-def turns_of(changes: Iterable[Election]) -> list[Turn]:
+def extract_tenures(changes: Iterable[RoleChange]) -> list[Tenure]:
     """Return all tenures, oldest first, from each node's own role changes."""
-    turns: list[Turn] = []
-    begun: dict[NodeName, Election] = {}
+    tenures: list[Tenure] = []
+    open_tenures: dict[NodeName, RoleChange] = {}
     for change in sorted(changes, key=lambda change: change.at):
         if change.after == "leader":
-            begun[change.node] = change
-        elif change.before == "leader" and (start := begun.pop(change.node, None)) is not None:
-            turns.append(Turn(change.node, start.term, start.at, change.at))
-    turns += [Turn(node, start.term, start.at, None) for node, start in begun.items()]
-    return sorted(turns, key=lambda turn: turn.begin)
+            open_tenures[change.node] = change
+        elif change.before == "leader" and (start := open_tenures.pop(change.node, None)) is not None:
+            tenures.append(Tenure(change.node, start.term, start.at, change.at))
+    tenures += [Tenure(node, start.term, start.at, None) for node, start in open_tenures.items()]
+    return sorted(tenures, key=lambda tenure: tenure.begin)
 
 
-def up_to_period(turns: Sequence[Turn], periods: int) -> list[Turn]:
+def first_full_periods(tenures: Sequence[Tenure], periods: int) -> list[Tenure]:
     """Return the shortest prefix of tenures that has ``periods`` full periods, or all tenures if there are fewer."""
-    places = [place for place, turn in enumerate(turns) if turn.is_whole]
-    return list(turns[: places[periods - 1] + 1] if len(places) >= periods else turns)
+    indices = [index for index, tenure in enumerate(tenures) if tenure.is_full_period]
+    return list(tenures[: indices[periods - 1] + 1] if len(indices) >= periods else tenures)
 
 
-def result_of(
-    turns: Sequence[Turn], nodes: Sequence[NodeName], lineage: Sequence[LineageEntry], *, data: str
+def build_result(
+    tenures: Sequence[Tenure], nodes: Sequence[NodeName], lineage: Sequence[LineageEntry], *, data: str
 ) -> Result:
     """Summarize the completed tenures."""
     models = Counter(model.term for model in lineage)
-    counts = {node: sum(turn.node == node for turn in turns) for node in nodes}
-    share = len(turns) / len(nodes)
-    most = max(counts.values())
-    fair = most <= FAIR * share or most == 1
-    whole = sum(turn.is_whole for turn in turns)
-    cut = len(turns) - whole
-    short = f", and {cut} turn{'s' if cut > 1 else ''} cut short by an unplanned election" if cut else ""
-    limit = "once" if most == 1 else f"twice its fair share of {share:.1f}"
+    counts = {node: sum(tenure.node == node for tenure in tenures) for node in nodes}
+    fair_share = len(tenures) / len(nodes)
+    max_count = max(counts.values())
+    fair = max_count <= MAX_SHARE_FACTOR * fair_share or max_count == 1
+    full_periods = sum(tenure.is_full_period for tenure in tenures)
+    interrupted = len(tenures) - full_periods
+    interrupted_note = (
+        f", and {interrupted} turn{'s' if interrupted > 1 else ''} cut short by an unplanned election"
+        if interrupted
+        else ""
+    )
+    limit = "once" if max_count == 1 else f"twice its fair share of {fair_share:.1f}"
     return Result(
         name="rotation",
         title="Leader rotation: nodes take turns as aggregator",
@@ -113,64 +121,73 @@ def result_of(
             "/v1/elections, and the leader that committed each model comes from the lineage.",
         ],
         findings=[
-            f"{whole} periods, {whole} resignations{short}; each node led {_range(counts)} times, none more than "
+            f"{full_periods} periods, {full_periods} resignations{interrupted_note}; each node led {_format_range(counts)} times, none more than "
             f"{limit}; paper: {paper_results.PERIODS} resignations in seven days, in rotation."
             if fair
-            else f"NOT fair: a node led {most} of {len(turns)} times, more than {limit}.",
-            f"{sum(models[turn.term] for turn in turns)} global models were committed during these periods.",
+            else f"NOT fair: a node led {max_count} of {len(tenures)} times, more than {limit}.",
+            f"{sum(models[tenure.term] for tenure in tenures)} global models were committed during these periods.",
         ],
         reached=fair,
-        settings={"data": data, "nodes": len(nodes), "periods": whole, "period_s": PERIOD_S},
-        rows=_rows(turns, models),
-        tables=[_table(turns, counts, models)],
+        settings={"data": data, "nodes": len(nodes), "periods": full_periods, "period_s": PERIOD_S},
+        rows=_rows(tenures, models),
+        tables=[_table(tenures, counts, models)],
         figures=[
-            Spans(
+            GanttChart(
                 name="rotation",
-                title=f"Leader over time: {whole} periods of {PERIOD_S:g} s",
+                title=f"Leader over time: {full_periods} periods of {PERIOD_S:g} s",
                 x_label="seconds",
                 rows=list(nodes),
-                spans=[Span(turn.node, turn.begin - turns[0].begin, _end(turn) - turns[0].begin) for turn in turns],
+                spans=[
+                    Span(tenure.node, tenure.begin - tenures[0].begin, _end_time(tenure) - tenures[0].begin)
+                    for tenure in tenures
+                ],
             )
         ],
     )
 
 
-def _range(counts: Mapping[NodeName, int]) -> str:
-    least, most = min(counts.values()), max(counts.values())
-    return str(least) if least == most else f"{least} or {most}" if most - least == 1 else f"{least} to {most}"
+def _format_range(counts: Mapping[NodeName, int]) -> str:
+    min_count, max_count = min(counts.values()), max(counts.values())
+    return (
+        str(min_count)
+        if min_count == max_count
+        else f"{min_count} or {max_count}"
+        if max_count - min_count == 1
+        else f"{min_count} to {max_count}"
+    )
 
 
-def _end(turn: Turn) -> float:
-    return turn.begin if turn.end is None else turn.end
+def _end_time(tenure: Tenure) -> float:
+    return tenure.begin if tenure.end is None else tenure.end
 
 
-def _rows(turns: Sequence[Turn], models: Mapping[Term, int]) -> list[dict[str, str | int | float | None]]:
+def _rows(tenures: Sequence[Tenure], models: Mapping[Term, int]) -> list[dict[str, str | int | float | None]]:
     return [
         {
             "turn": number,
-            "leader": turn.node,
-            "term": turn.term,
-            "begin_s": round(turn.begin - turns[0].begin, 3),
-            "end_s": round(_end(turn) - turns[0].begin, 3),
-            "is_whole": "yes" if turn.is_whole else "no",
-            "models": models[turn.term],
+            "leader": tenure.node,
+            "term": tenure.term,
+            "begin_s": round(tenure.begin - tenures[0].begin, 3),
+            "end_s": round(_end_time(tenure) - tenures[0].begin, 3),
+            "is_whole": "yes" if tenure.is_full_period else "no",
+            "models": models[tenure.term],
         }
-        for number, turn in enumerate(turns, start=1)
+        for number, tenure in enumerate(tenures, start=1)
     ]
 
 
-def _table(turns: Sequence[Turn], counts: Mapping[NodeName, int], models: Mapping[Term, int]) -> ReportTable:
-    whole = sum(_end(turn) - turn.begin for turn in turns)
+def _table(tenures: Sequence[Tenure], counts: Mapping[NodeName, int], models: Mapping[Term, int]) -> ReportTable:
+    total_s = sum(_end_time(tenure) - tenure.begin for tenure in tenures)
 
     def row(node: NodeName) -> tuple[str, ...]:
-        its = [turn for turn in turns if turn.node == node]
-        seconds = sum(_end(turn) - turn.begin for turn in its)
-        which = ", ".join(str(number) for number, turn in enumerate(turns, start=1) if turn.node == node)
-        models_made = sum(models[turn.term] for turn in its)
-        return (node, str(counts[node]), which, f"{seconds:.1f}", f"{seconds / whole:.0%}", str(models_made))
+        node_tenures = [tenure for tenure in tenures if tenure.node == node]
+        seconds = sum(_end_time(tenure) - tenure.begin for tenure in node_tenures)
+        numbers = ", ".join(str(number) for number, tenure in enumerate(tenures, start=1) if tenure.node == node)
+        model_count = sum(models[tenure.term] for tenure in node_tenures)
+        return (node, str(counts[node]), numbers, f"{seconds:.1f}", f"{seconds / total_s:.0%}", str(model_count))
 
     return ReportTable(
-        f"{len(turns)} turns",
+        f"{len(tenures)} turns",
         ("node", "turns", "turn numbers", "seconds", "share", "models"),
         [row(node) for node in counts],
     )

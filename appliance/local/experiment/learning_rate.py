@@ -7,21 +7,21 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from appliance.common.absence import REASONS
+from appliance.common.absence import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, Round, StudyName
 from appliance.common.settings import Aggregation, Delivery, Rounds, Training
 from appliance.config.cluster_init import ClusterPlan
 from appliance.local.cluster import LocalCluster
-from appliance.local.cluster_checks import fullest, statuses, until
+from appliance.local.cluster_checks import fetch_statuses, most_complete_lineage, wait_until
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, UpdateView
 from appliance.protocol.requests import SetStudyState
 
-RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
+LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 1e-1)
 BATCH_SIZE, DIGITS_EPOCHS = 64, 5
-WITHIN_S, LOOK_EVERY_S = 300.0, 0.1
+TIMEOUT_S, POLL_INTERVAL_S = 300.0, 0.1
 DIVERGED = "diverged"
 
 
@@ -40,38 +40,38 @@ class Trial(Struct, frozen=True):
     diverged: bool
 
 
-def learning_rate(laboratory: ExperimentRunner, rounds: int) -> Result:
+def learning_rate(runner: ExperimentRunner, rounds: int) -> Result:
     """Train from scratch on five nodes, with one study per learning rate. Raises OperatorError."""
-    epochs = 1 if laboratory.is_mnist else DIGITS_EPOCHS
-    plan = _plan(laboratory, rounds, Training(learning_rate=RATES[0], epochs=epochs, batch_size=BATCH_SIZE))
+    epochs = 1 if runner.is_mnist else DIGITS_EPOCHS
+    plan = _plan(runner, rounds, Training(learning_rate=LEARNING_RATES[0], epochs=epochs, batch_size=BATCH_SIZE))
     trials = []
-    with laboratory.running(laboratory.new_cluster(plan)) as cluster:
+    with runner.running(runner.new_cluster(plan)) as cluster:
         api = NodeApi(cluster.nodes[0].config.state)
-        for number, rate in enumerate(RATES):
-            laboratory.reporter.step(f"learning rate {rate:g}", number, len(RATES))
+        for number, rate in enumerate(LEARNING_RATES):
+            runner.reporter.step(f"learning rate {rate:g}", number, len(LEARNING_RATES))
             study = plan.study  # the first study starts automatically
             if number:
                 training = msgspec.structs.replace(study.training, learning_rate=rate)
                 study = msgspec.structs.replace(study, name=f"rate-{rate:g}", training=training)
                 api.start_study(study, None)
-            trial = _watched(cluster, study.name, rate, rounds)
+            trial = _wait_for_trial(cluster, study.name, rate, rounds)
             if trial.diverged:
-                api.ask(SetStudyState(study.name, "stop"))
-            laboratory.reporter.say(f"learning rate {rate:g}: {_said(trial)}")
+                api.submit_request(SetStudyState(study.name, "stop"))
+            runner.reporter.log(f"learning rate {rate:g}: {_describe_trial(trial)}")
             trials.append(trial)
-    return result_of(trials, rounds, epochs, is_mnist=laboratory.is_mnist)
+    return build_result(trials, rounds, epochs, is_mnist=runner.is_mnist)
 
 
-def _said(trial: Trial) -> str:
+def _describe_trial(trial: Trial) -> str:
     if trial.diverged:
         return "training diverged"
     return "accuracy {0.accuracy:.2%}, loss {0.loss:.4f}".format(trial.models[-1])
 
 
-def _plan(laboratory: ExperimentRunner, rounds: int, training: Training) -> ClusterPlan:
+def _plan(runner: ExperimentRunner, rounds: int, training: Training) -> ClusterPlan:
     return ClusterPlan(
         nodes=NODES,
-        data=laboratory.data,
+        data=runner.data,
         training=training,
         rounds=Rounds(last=rounds, quorum=NODES, interval_s=0.0),
         # Disable rollback, so that the effect of too high a learning rate stays visible.
@@ -80,37 +80,39 @@ def _plan(laboratory: ExperimentRunner, rounds: int, training: Training) -> Clus
     )
 
 
-def _watched(cluster: LocalCluster, study: StudyName, rate: float, rounds: int) -> Trial:
+def _wait_for_trial(cluster: LocalCluster, study: StudyName, rate: float, rounds: int) -> Trial:
     """Wait until the study finishes or training diverges."""
     updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
 
     def trial() -> Trial | None:
-        seen = statuses(cluster.nodes)
-        for status in seen:
+        reports = fetch_statuses(cluster.nodes)
+        for status in reports:
             if status.update is not None:
                 updates[status.update.round][status.node] = status.update
-        views = [view for status in seen for view in status.studies if view.name == study]
-        fails = any(site.reason == REASONS["task"] for view in views for site in view.sites.values())
-        diverged = fails and any(DIVERGED in fault for status in seen for fault in status.faults)
+        views = [view for status in reports for view in status.studies if view.name == study]
+        task_failed = any(site.reason == ABSENCE_TEXTS["task"] for view in views for site in view.sites.values())
+        diverged = task_failed and any(DIVERGED in fault for status in reports for fault in status.faults)
         if not diverged and not any(view.state == "finished" for view in views):
             return None
-        lineage = fullest(node.lineage(study) for node in cluster.nodes)
-        last = updates[lineage[-1].round] if lineage and not diverged else {}
-        return Trial(rate, [model for model in lineage if model.metrics is not None], list(last.values()), diverged)
+        lineage = most_complete_lineage(node.lineage(study) for node in cluster.nodes)
+        last_updates = updates[lineage[-1].round] if lineage and not diverged else {}
+        return Trial(
+            rate, [model for model in lineage if model.metrics is not None], list(last_updates.values()), diverged
+        )
 
-    return until(trial, f"{rounds} rounds", WITHIN_S, LOOK_EVERY_S)
+    return wait_until(trial, f"{rounds} rounds", TIMEOUT_S, POLL_INTERVAL_S)
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
-def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bool) -> Result:
+def build_result(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bool) -> Result:
     """Summarize the sweep."""
     data = "MNIST" if is_mnist else "the bundled digits"
-    sound = [trial for trial in trials if not trial.diverged]
-    best = max(sound, key=lambda trial: trial.models[-1].accuracy)
-    least = min(sound, key=lambda trial: trial.models[-1].loss)
-    is_between = trials[0].rate < best.rate < trials[-1].rate
+    converged = [trial for trial in trials if not trial.diverged]
+    best = max(converged, key=lambda trial: trial.models[-1].accuracy)
+    lowest_loss = min(converged, key=lambda trial: trial.models[-1].loss)
+    has_interior_optimum = trials[0].rate < best.rate < trials[-1].rate
     return Result(
         name="learning-rate",
         title="Figures 5 and 6: loss and accuracy against the learning rate",
@@ -124,11 +126,11 @@ def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bo
         ],
         findings=[
             f"The best accuracy after {rounds} rounds is {best.models[-1].accuracy:.2%}, at learning rate "
-            f"{best.rate:g}; the lowest loss is {least.models[-1].loss:.4f}, at {least.rate:g}.",
+            f"{best.rate:g}; the lowest loss is {lowest_loss.models[-1].loss:.4f}, at {lowest_loss.rate:g}.",
             f"At the ends of the sweep: {_outcome(trials[0])} at {trials[0].rate:g}, {_outcome(trials[-1])} at "
-            f"{trials[-1].rate:g}." + ("" if is_between else " NOT shown: an optimum between them."),
+            f"{trials[-1].rate:g}." + ("" if has_interior_optimum else " NOT shown: an optimum between them."),
         ],
-        reached=is_between,
+        reached=has_interior_optimum,
         settings={
             "data": "mnist" if is_mnist else "digits",
             "rounds": rounds,
@@ -142,23 +144,23 @@ def result_of(trials: Sequence[Trial], rounds: int, epochs: int, *, is_mnist: bo
                 "accuracy": model.accuracy,
                 "loss": model.loss,
                 "updates": model.updates,
-                "participants_accuracy": _local(trial, "accuracy") if model.version == rounds else None,
-                "participants_loss": _local(trial, "loss") if model.version == rounds else None,
+                "participants_accuracy": _participant_mean(trial, "accuracy") if model.version == rounds else None,
+                "participants_loss": _participant_mean(trial, "loss") if model.version == rounds else None,
             }
             for trial in trials
             for model in trial.models
         ],
         tables=[_table(trials, rounds)],
         figures=[
-            _chart(trials, rounds, name="learning-rate-loss", what="loss", data=data),
-            _chart(trials, rounds, name="learning-rate-accuracy", what="accuracy", data=data),
+            _chart(trials, rounds, name="learning-rate-loss", metric="loss", data=data),
+            _chart(trials, rounds, name="learning-rate-accuracy", metric="accuracy", data=data),
         ],
     )
 
 
-def _local(trial: Trial, what: Literal["accuracy", "loss"]) -> float | None:
+def _participant_mean(trial: Trial, metric: Literal["accuracy", "loss"]) -> float | None:
     """Return the mean of a metric over the last round's updates, or None if no update was observed."""
-    values = [getattr(update, what) for update in trial.updates]
+    values = [getattr(update, metric) for update in trial.updates]
     return sum(values) / len(values) if values else None
 
 
@@ -166,13 +168,17 @@ def _outcome(trial: Trial) -> str:
     return DIVERGED if trial.diverged else f"{trial.models[-1].accuracy:.2%}"
 
 
-def _at(trial: Trial, round_: int) -> LineageEntry | None:
+def _model_at_round(trial: Trial, round_: int) -> LineageEntry | None:
     return trial.models[round_] if round_ < len(trial.models) else None
 
 
 def _table(trials: Sequence[Trial], rounds: int) -> ReportTable:
     def row(trial: Trial) -> tuple[str, ...]:
-        model, loss, accuracy = _at(trial, rounds), _local(trial, "loss"), _local(trial, "accuracy")
+        model, loss, accuracy = (
+            _model_at_round(trial, rounds),
+            _participant_mean(trial, "loss"),
+            _participant_mean(trial, "accuracy"),
+        )
         return (
             f"{trial.rate:g}",
             DIVERGED if model is None else f"{model.loss:.4f}",
@@ -185,26 +191,26 @@ def _table(trials: Sequence[Trial], rounds: int) -> ReportTable:
     return ReportTable(f"Round {rounds} by learning rate", headings, [row(trial) for trial in trials])
 
 
-def _chart(trials: Sequence[Trial], rounds: int, *, name: str, what: Literal["accuracy", "loss"], data: str) -> Chart:
+def _chart(trials: Sequence[Trial], rounds: int, *, name: str, metric: Literal["accuracy", "loss"], data: str) -> Chart:
     rates = [trial.rate for trial in trials]
-    is_loss = what == "loss"
+    is_loss = metric == "loss"
 
-    def shown(value: float | None) -> float | None:
+    def scale(value: float | None) -> float | None:
         return value if value is None or is_loss else 100 * value
 
-    def of(round_: int) -> list[float | None]:
-        models = [_at(trial, round_) for trial in trials]
-        return [None if model is None else shown(getattr(model, what)) for model in models]
+    def series(round_: int) -> list[float | None]:
+        models = [_model_at_round(trial, round_) for trial in trials]
+        return [None if model is None else scale(getattr(model, metric)) for model in models]
 
     return Chart(
         name=name,
-        title=f"Figure {5 if is_loss else 6}: {what} against the learning rate, {data}",
+        title=f"Figure {5 if is_loss else 6}: {metric} against the learning rate, {data}",
         x_label="learning rate (Adam)",
         y_label="loss (mean cross entropy)" if is_loss else "accuracy, %",
         lines=[
-            Line(f"global, round {rounds}", rates, of(rounds)),
-            Line(f"participants, round {rounds}", rates, [shown(_local(trial, what)) for trial in trials]),
-            *([Line("global, round 1", rates, of(1))] if rounds > 1 else []),
+            Line(f"global, round {rounds}", rates, series(rounds)),
+            Line(f"participants, round {rounds}", rates, [scale(_participant_mean(trial, metric)) for trial in trials]),
+            *([Line("global, round 1", rates, series(1))] if rounds > 1 else []),
         ],
         log_x=True,
         log_y=is_loss,

@@ -6,7 +6,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from appliance.local.experiment.result import Chart, Figure, Histogram, Spans
+from appliance.local.experiment.result import Chart, Figure, GanttChart, Histogram
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -16,20 +16,20 @@ COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00")
 MARKERS = "osD^v"
 GREY = "#555555"
 STYLE: dict[Any, Any] = {"axes.axisbelow": True, "font.size": 10, "axes.spines.top": False, "axes.spines.right": False}
-WIDTH, HEIGHT, DOTS_PER_INCH = 7.5, 4.5, 150
+WIDTH, HEIGHT, DPI = 7.5, 4.5, 150
 
 
-def are_possible() -> bool:
+def is_available() -> bool:
     """Return whether matplotlib is installed."""
     return importlib.util.find_spec("matplotlib") is not None
 
 
-def draw_all(figures: Sequence[Figure], folder: Path) -> list[Path]:
+def draw_all(figures: Sequence[Figure], directory: Path) -> list[Path]:
     """Write each figure to a PNG and an SVG file named after it. Raises OSError."""
-    return [file for figure in figures for file in _draw(figure, folder)]
+    return [file for figure in figures for file in _draw(figure, directory)]
 
 
-def _draw(figure: Figure, folder: Path) -> list[Path]:
+def _draw(figure: Figure, directory: Path) -> list[Path]:
     # Avoid pyplot, which keeps global state.
     from matplotlib import rc_context  # noqa: PLC0415 - optional dependency
     from matplotlib.figure import Figure as Canvas  # noqa: PLC0415 - optional dependency
@@ -44,10 +44,10 @@ def _draw(figure: Figure, folder: Path) -> list[Path]:
                 _draw_chart(figure, axes[0])
             case Histogram():
                 _draw_histogram(figure, axes)
-            case Spans():
+            case GanttChart():
                 _draw_spans(figure, axes[0])
-        files = [folder / f"{figure.name}.png", folder / f"{figure.name}.svg"]
-        canvas.savefig(files[0], dpi=DOTS_PER_INCH)
+        files = [directory / f"{figure.name}.png", directory / f"{figure.name}.svg"]
+        canvas.savefig(files[0], dpi=DPI)
         canvas.savefig(files[1], metadata={"Date": None})
     return files
 
@@ -62,7 +62,7 @@ def _draw_chart(chart: Chart, axes: "Axes") -> None:
     if chart.log_x:
         axes.set_xscale("log")
     else:
-        axes.set_xticks(sorted({place for line in chart.lines for place in line.x}))
+        axes.set_xticks(sorted({x for line in chart.lines for x in line.x}))
         axes.margins(x=0.1)
     if chart.log_y:
         axes.set_yscale("log")
@@ -77,7 +77,7 @@ def _draw_histogram(histogram: Histogram, panels: "Sequence[Axes]") -> None:
 
     for bins, axes, colour in zip(histogram.series, panels, COLOURS, strict=False):
         first, last = int(min(bins.values) / bins.step), int(max(bins.values) / bins.step) + 1
-        edges = [place * bins.step for place in range(first, last + 1)]
+        edges = [index * bins.step for index in range(first, last + 1)]
         axes.hist(bins.values, bins=edges, color=colour, edgecolor="white", linewidth=0.5)
         axes.set_title(bins.label, fontsize=10, loc="left")
         axes.set_ylabel(histogram.y_label)
@@ -86,10 +86,10 @@ def _draw_histogram(histogram: Histogram, panels: "Sequence[Axes]") -> None:
     panels[-1].set_xlabel(histogram.x_label)
 
 
-def _draw_spans(spans: Spans, axes: "Axes") -> None:
-    for place, row in enumerate(spans.rows):
+def _draw_spans(spans: GanttChart, axes: "Axes") -> None:
+    for index, row in enumerate(spans.rows):
         bars = [(span.begin, span.end - span.begin) for span in spans.spans if span.row == row]
-        axes.broken_barh(bars, (place - 0.35, 0.7), color=COLOURS[place % len(COLOURS)], edgecolor="white")
+        axes.broken_barh(bars, (index - 0.35, 0.7), color=COLOURS[index % len(COLOURS)], edgecolor="white")
     axes.set_yticks(range(len(spans.rows)), labels=list(spans.rows))
     axes.invert_yaxis()
     axes.set_xlabel(spans.x_label)

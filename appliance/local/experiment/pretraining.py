@@ -10,10 +10,10 @@ from appliance.common.settings import Data, Training
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.paper_results import INITIAL_ACCURACY
 
-MOST_PASSES = 100
+MAX_EPOCHS = 100
 
 
-def starting_model(laboratory: ExperimentRunner, data: Data, training: Training) -> Path:
+def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Training) -> Path:
     """Train a new network on one shard, epoch by epoch, until it reaches the paper's initial accuracy.
 
     It is evaluated on all held-out images, because a single node's share is only a few hundred.
@@ -33,17 +33,17 @@ def starting_model(laboratory: ExperimentRunner, data: Data, training: Training)
     from appliance.trainer.shards import Shard  # noqa: PLC0415
     from appliance.trainer.trainer import Trainer  # noqa: PLC0415
 
-    folder = laboratory.folder / "start"
-    mine = datasets.load(data, folder)
-    everything = datasets.load(msgspec.structs.replace(data, shard=0, shards=1), folder)
-    trainer = Trainer(training, AnnTask(Shard(mine.number, mine.training, everything.held_out)))
+    cache_dir = runner.directory / "start"
+    shard = datasets.load(data, cache_dir)
+    full_dataset = datasets.load(msgspec.structs.replace(data, shard=0, shards=1), cache_dir)
+    trainer = Trainer(training, AnnTask(Shard(shard.number, shard.training, full_dataset.held_out)))
     model = trainer.initial_model()
-    for number in range(1, MOST_PASSES + 1):
-        trained = trainer.train(model, round=number, stop=Event())
+    for epoch in range(1, MAX_EPOCHS + 1):
+        trained = trainer.train(model, round=epoch, stop=Event())
         assert trained is not None  # noqa: S101 - the stop event is never set
         model = trained.weights
         if trainer.evaluate(model).accuracy >= INITIAL_ACCURACY:
-            file = laboratory.folder / f"start-{training.seed}.safetensors"
+            file = runner.directory / f"start-{training.seed}.safetensors"
             file.write_bytes(model)
             return file
-    raise OperatorError(f"pretraining did not reach {INITIAL_ACCURACY:.2%} accuracy in {MOST_PASSES} epochs")
+    raise OperatorError(f"pretraining did not reach {INITIAL_ACCURACY:.2%} accuracy in {MAX_EPOCHS} epochs")

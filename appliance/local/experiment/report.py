@@ -20,15 +20,15 @@ from appliance.local.experiment.result import Cell, ReportTable, Result
 NO_PLOTS = "No plots: matplotlib is not installed. To get them: pip install matplotlib"
 
 
-def prepare(folder: Path) -> None:
+def create_output_dir(directory: Path) -> None:
     """Create the output directory before the experiment runs. Raises OperatorError."""
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"{folder}: can't be created ({error.strerror}); choose another with --out") from None
+        raise OperatorError(f"{directory}: can't be created ({error.strerror}); choose another with --out") from None
 
 
-def write(result: Result, folder: Path, circumstances: Mapping[str, Cell], now: datetime) -> list[Path]:
+def write(result: Result, directory: Path, environment: Mapping[str, Cell], now: datetime) -> list[Path]:
     """Write all result files and return their paths. Overwrites earlier files of the same experiment.
 
     Args:
@@ -37,35 +37,35 @@ def write(result: Result, folder: Path, circumstances: Mapping[str, Cell], now: 
     Raises:
         OperatorError: the files can't be written.
     """
-    base = folder / result.name
+    base = directory / result.name
     try:
-        drawn = plots.draw_all(result.figures, folder) if plots.are_possible() else []
+        plot_files = plots.draw_all(result.figures, directory) if plots.is_available() else []
         contents = {
-            base.with_suffix(".json"): encoded(result, circumstances, now),
-            base.with_suffix(".csv"): comma_separated(result),
-            base.with_suffix(".md"): markdown(result, circumstances, now, [file.name for file in drawn]),
+            base.with_suffix(".json"): to_json(result, environment, now),
+            base.with_suffix(".csv"): to_csv(result),
+            base.with_suffix(".md"): to_markdown(result, environment, now, [file.name for file in plot_files]),
         }
         for file, content in contents.items():
             file.write_text(content, encoding="utf-8")
     except OSError as error:
-        raise OperatorError(f"{folder}: can't be written ({error.strerror}); choose another with --out") from None
-    return [*contents, *drawn]
+        raise OperatorError(f"{directory}: can't be written ({error.strerror}); choose another with --out") from None
+    return [*contents, *plot_files]
 
 
 def show(result: Result, files: list[Path], console: Console) -> None:
     """Print the tables, the findings and the output file names."""
     for table in result.tables:
-        shown = Table(box=SIMPLE_HEAD, title=table.title, title_justify="left", padding=(0, 1, 0, 0))
-        for place, heading in enumerate(table.headings):
-            shown.add_column(heading, justify="left" if place == 0 else "right")
+        rich_table = Table(box=SIMPLE_HEAD, title=table.title, title_justify="left", padding=(0, 1, 0, 0))
+        for index, heading in enumerate(table.headings):
+            rich_table.add_column(heading, justify="left" if index == 0 else "right")
         for row in table.rows:
-            shown.add_row(*map(Text, row))
+            rich_table.add_row(*map(Text, row))
         console.print()
-        console.print(shown)
+        console.print(rich_table)
     console.print()
     for finding in result.findings:
         console.print(finding, highlight=False, markup=False)
-    if not plots.are_possible():
+    if not plots.is_available():
         console.print(NO_PLOTS, highlight=False, markup=False)
     names = ", ".join(file.name for file in files)
     console.print(f"\nIn {files[0].parent}: {names}", highlight=False, markup=False)
@@ -74,12 +74,12 @@ def show(result: Result, files: list[Path], console: Console) -> None:
 # --- formatting (no I/O) ----------------------------------------------------------------------------------------------
 
 
-def encoded(result: Result, circumstances: Mapping[str, Cell], now: datetime) -> str:
+def to_json(result: Result, environment: Mapping[str, Cell], now: datetime) -> str:
     """Return the findings, settings, tables and all measurements as JSON."""
     content = {
         "experiment": result.name,
-        "at": _time(now),
-        "circumstances": dict(circumstances),
+        "at": _format_time(now),
+        "circumstances": dict(environment),
         "settings": dict(result.settings),
         "reached": result.reached,
         "findings": list(result.findings),
@@ -89,7 +89,7 @@ def encoded(result: Result, circumstances: Mapping[str, Cell], now: datetime) ->
     return json.dumps(content, indent=2) + "\n"
 
 
-def comma_separated(result: Result) -> str:
+def to_csv(result: Result) -> str:
     """Return all measurements as CSV."""
     text = io.StringIO()
     writer = csv.DictWriter(text, list(result.rows[0]), lineterminator="\n")
@@ -98,7 +98,7 @@ def comma_separated(result: Result) -> str:
     return text.getvalue()
 
 
-def markdown(result: Result, circumstances: Mapping[str, Cell], now: datetime, plot_names: list[str]) -> str:
+def to_markdown(result: Result, environment: Mapping[str, Cell], now: datetime, plot_names: list[str]) -> str:
     """Return the Markdown report, which links to plots in the same directory."""
     parts = [f"# {result.title}", "\n".join(f"- {finding}" for finding in result.findings)]
     parts += [_markdown_table(table) for table in result.tables]
@@ -106,26 +106,26 @@ def markdown(result: Result, circumstances: Mapping[str, Cell], now: datetime, p
     if not plot_names:
         parts.append(NO_PLOTS + ".")
     parts += ["## Method", *result.method]
-    facts = [f"{_words(key)} {value}" for key, value in circumstances.items()]
-    settings = [f"{_words(key)} {value}" for key, value in result.settings.items()]
-    parts.append(f"Run by p2pfl-node, {_time(now)}: {', '.join(facts)}. Settings: {', '.join(settings)}.")
+    facts = [f"{_humanize_key(key)} {value}" for key, value in environment.items()]
+    settings = [f"{_humanize_key(key)} {value}" for key, value in result.settings.items()]
+    parts.append(f"Run by p2pfl-node, {_format_time(now)}: {', '.join(facts)}. Settings: {', '.join(settings)}.")
     parts.append(f"All measurements are in `{result.name}.csv` and `{result.name}.json`.")
     return "\n\n".join(parts) + "\n"
 
 
 def _markdown_table(table: ReportTable) -> str:
-    lines = [f"**{table.title}**", "", _line(table.headings)]
-    lines.append("|" + "|".join("---" if place == 0 else "---:" for place in range(len(table.headings))) + "|")
-    return "\n".join([*lines, *(_line(row) for row in table.rows)])
+    lines = [f"**{table.title}**", "", _markdown_row(table.headings)]
+    lines.append("|" + "|".join("---" if index == 0 else "---:" for index in range(len(table.headings))) + "|")
+    return "\n".join([*lines, *(_markdown_row(row) for row in table.rows)])
 
 
-def _line(cells: Sequence[str]) -> str:
+def _markdown_row(cells: Sequence[str]) -> str:
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
-def _words(key: str) -> str:
+def _humanize_key(key: str) -> str:
     return key.replace("_", " ")
 
 
-def _time(now: datetime) -> str:
+def _format_time(now: datetime) -> str:
     return now.astimezone(UTC).isoformat(timespec="seconds")

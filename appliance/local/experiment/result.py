@@ -39,7 +39,7 @@ class Chart(Struct, frozen=True, kw_only=True):
     log_y: bool = False
 
 
-class Bins(Struct, frozen=True):
+class HistogramSeries(Struct, frozen=True):
     """Values for a histogram. ``step`` is the bin width."""
 
     label: str
@@ -54,7 +54,7 @@ class Histogram(Struct, frozen=True, kw_only=True):
     title: str
     x_label: str
     y_label: str
-    series: Sequence[Bins]
+    series: Sequence[HistogramSeries]
 
 
 class Span(Struct, frozen=True):
@@ -65,7 +65,7 @@ class Span(Struct, frozen=True):
     end: float
 
 
-class Spans(Struct, frozen=True, kw_only=True):
+class GanttChart(Struct, frozen=True, kw_only=True):
     """A Gantt chart with one row per node, the first on top."""
 
     name: str
@@ -75,7 +75,7 @@ class Spans(Struct, frozen=True, kw_only=True):
     spans: Sequence[Span]
 
 
-Figure = Chart | Histogram | Spans
+Figure = Chart | Histogram | GanttChart
 
 
 class Result(Struct, frozen=True, kw_only=True):

@@ -15,14 +15,14 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Delivery, Rounds, Training
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.local.cluster import LocalCluster, free_base_port
-from appliance.local.cluster_checks import statuses, until
+from appliance.local.cluster import LocalCluster, find_free_base_port
+from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.trainer import datasets
 
 BAR_WIDTH = 20
 
 
-class Reporter:
+class ProgressReporter:
     """Context manager that prints events and progress. Uses colours and a progress bar only on a terminal."""
 
     def __init__(self, console: Console) -> None:
@@ -45,23 +45,23 @@ class Reporter:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._progress.stop()
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Print an event with the elapsed time."""
         line = f"{time.monotonic() - self._started:6.1f} s  {text}"
         self._console.print(line, highlight=False, markup=False, soft_wrap=True)
 
-    def step(self, what: str, done: int, total: int) -> None:
+    def step(self, description: str, done: int, total: int) -> None:
         """Update the progress bar."""
-        self._progress.update(self._task, description=what, completed=done, total=total)
+        self._progress.update(self._task, description=description, completed=done, total=total)
 
 
 NODES = 5
 LOG_LINES_ON_FAILURE = 8
-START_WITHIN_S = 120.0
+START_TIMEOUT_S = 120.0
 
 
 class ExperimentRunner:
@@ -74,30 +74,30 @@ class ExperimentRunner:
     Raises OperatorError if the data is missing.
     """
 
-    def __init__(self, data: Data, reporter: Reporter, folder: Path) -> None:
+    def __init__(self, data: Data, reporter: ProgressReporter, directory: Path) -> None:
         datasets.require(data)
         self.data = data
         self.reporter = reporter
-        self.folder = folder
-        self._made = 0
+        self.directory = directory
+        self._cluster_count = 0
 
     @classmethod
     @contextlib.contextmanager
-    def opened(cls, data: Data, reporter: Reporter) -> Iterator["ExperimentRunner"]:
+    def temporary(cls, data: Data, reporter: ProgressReporter) -> Iterator["ExperimentRunner"]:
         """Yield a runner whose temporary directory is removed on exit."""
-        with tempfile.TemporaryDirectory(prefix="p2pfl-experiment-", ignore_cleanup_errors=True) as folder:
-            yield cls(data, reporter, Path(folder))
+        with tempfile.TemporaryDirectory(prefix="p2pfl-experiment-", ignore_cleanup_errors=True) as directory:
+            yield cls(data, reporter, Path(directory))
 
     @property
     def is_mnist(self) -> bool:
         """Whether the data is MNIST, as in the paper."""
         return self.data.source == "mnist"
 
-    def shards(self, *, first: int, of: int, seed: int) -> Data:
+    def shards(self, *, first: int, count: int, seed: int) -> Data:
         """Return data settings that assign shard ``first`` + i to node i."""
-        return msgspec.structs.replace(self.data, shard=first, shards=of, seed=seed)
+        return msgspec.structs.replace(self.data, shard=first, shards=count, seed=seed)
 
-    def flat_out(self, digits_epochs: int = 30) -> ClusterPlan:
+    def continuous_training_plan(self, digits_epochs: int = 30) -> ClusterPlan:
         """Return a plan for five nodes that train in back-to-back rounds, with default consensus settings.
 
         The digits dataset is small. Many epochs make a round long enough that a kill often lands in the middle of it.
@@ -112,9 +112,9 @@ class ExperimentRunner:
 
     def new_cluster(self, plan: ClusterPlan) -> list[Path]:
         """Create a cluster on free ports, and return its nodes' configuration files."""
-        self._made += 1
-        plan = msgspec.structs.replace(plan, base_port=free_base_port(plan.nodes), name="experiment")
-        return create_cluster(self.folder / f"cluster{self._made}", plan)
+        self._cluster_count += 1
+        plan = msgspec.structs.replace(plan, base_port=find_free_base_port(plan.nodes), name="experiment")
+        return create_cluster(self.directory / f"cluster{self._cluster_count}", plan)
 
     @contextlib.contextmanager
     def running(self, files: list[Path]) -> Iterator[LocalCluster]:
@@ -124,18 +124,18 @@ class ExperimentRunner:
             OperatorError: a node failed to start. The message includes its last log line.
         """
         with LocalCluster.running(files) as cluster:
-            until(lambda: _all_answer(cluster), "all nodes to respond", START_WITHIN_S)
+            wait_until(lambda: _all_nodes_respond(cluster), "all nodes to respond", START_TIMEOUT_S)
             try:
                 yield cluster
             except OperatorError:
                 for node in cluster.nodes:
-                    if lines := node.last_lines(LOG_LINES_ON_FAILURE):
-                        self.reporter.say(f"last log lines of {node.name}:\n{lines}")
+                    if lines := node.tail_log(LOG_LINES_ON_FAILURE):
+                        self.reporter.log(f"last log lines of {node.name}:\n{lines}")
                 raise
 
 
-def _all_answer(cluster: LocalCluster) -> bool:
+def _all_nodes_respond(cluster: LocalCluster) -> bool:
     for node in cluster.nodes:
         if not node.is_running:
-            raise OperatorError(f"{node.name} failed to start: {node.last_lines(1).removeprefix('Error: ')}")
-    return len(statuses(cluster.nodes)) == len(cluster.nodes)
+            raise OperatorError(f"{node.name} failed to start: {node.tail_log(1).removeprefix('Error: ')}")
+    return len(fetch_statuses(cluster.nodes)) == len(cluster.nodes)

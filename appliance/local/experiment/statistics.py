@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-BAR = 50
+MAX_BAR_WIDTH = 50
 
 
-class Spread(Struct, frozen=True):
+class SummaryStats(Struct, frozen=True):
     """Mean, standard deviation and range of repeated measurements.
 
     Attributes:
@@ -25,13 +25,13 @@ class Spread(Struct, frozen=True):
     most: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> "Spread":
+    def from_values(cls, values: Sequence[float]) -> "SummaryStats":
         """Summarize one or more values."""
         deviation = statistics.stdev(values) if len(values) > 1 else 0.0
         return cls(len(values), statistics.fmean(values), deviation, min(values), max(values))
 
 
-class Durations(Struct, frozen=True):
+class DurationStats(Struct, frozen=True):
     """Minimum (``least``), quantiles and maximum (``worst``) of durations in seconds. p90 and p99 are nearest-rank."""
 
     least: float
@@ -41,25 +41,29 @@ class Durations(Struct, frozen=True):
     worst: float
 
     @classmethod
-    def of(cls, seconds: Sequence[float]) -> "Durations":
+    def from_values(cls, seconds: Sequence[float]) -> "DurationStats":
         """Summarize one or more durations, rounded to 0.01 s."""
         ordered = sorted(seconds)
 
-        def rank(share: float) -> float:
-            return round(ordered[math.ceil(len(ordered) * share) - 1], 2)
+        def quantile(fraction: float) -> float:
+            return round(ordered[math.ceil(len(ordered) * fraction) - 1], 2)
 
         return cls(
-            round(ordered[0], 2), round(statistics.median(ordered), 2), rank(0.9), rank(0.99), round(ordered[-1], 2)
+            round(ordered[0], 2),
+            round(statistics.median(ordered), 2),
+            quantile(0.9),
+            quantile(0.99),
+            round(ordered[-1], 2),
         )
 
 
-def bars(seconds: Sequence[float], step: float) -> list[str]:
+def text_histogram(seconds: Sequence[float], bin_width: float) -> list[str]:
     """Return a text histogram with one line per bin, from the first to the last non-empty bin."""
-    counts = Counter(int(second / step) for second in seconds)
-    scale = min(1.0, BAR / max(counts.values()))
+    counts = Counter(int(second / bin_width) for second in seconds)
+    scale = min(1.0, MAX_BAR_WIDTH / max(counts.values()))
 
-    def line(place: int) -> str:
-        bar = "#" * round(counts[place] * scale)
-        return f"{place * step:6.2f} to {(place + 1) * step:5.2f} {counts[place]:4} {bar}".rstrip()
+    def line(index: int) -> str:
+        bar = "#" * round(counts[index] * scale)
+        return f"{index * bin_width:6.2f} to {(index + 1) * bin_width:5.2f} {counts[index]:4} {bar}".rstrip()
 
-    return [line(place) for place in range(min(counts), max(counts) + 1)]
+    return [line(index) for index in range(min(counts), max(counts) + 1)]

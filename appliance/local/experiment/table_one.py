@@ -11,15 +11,15 @@ from appliance.common.settings import Rounds, Training
 from appliance.config.cluster_init import ClusterPlan
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster
-from appliance.local.cluster_checks import statuses, until
-from appliance.local.experiment.pretraining import starting_model
+from appliance.local.cluster_checks import fetch_statuses, wait_until
+from appliance.local.experiment.pretraining import pretrain_initial_model
 from appliance.local.experiment.result import Chart, Line, ReportTable, Result
 from appliance.local.experiment.runner import NODES, ExperimentRunner
-from appliance.local.experiment.statistics import Spread
+from appliance.local.experiment.statistics import SummaryStats
 from appliance.operator.views import LineageEntry, UpdateView
 
-WITHIN_S = 300.0
-COMPARABLE = (0.94, 0.95)
+TIMEOUT_S = 300.0
+COMPARABLE_ACCURACY_RANGE = (0.94, 0.95)
 """Range of local accuracies in which the gain is comparable with the paper's. Weaker local models gain more."""
 
 
@@ -76,69 +76,76 @@ class Run(Struct, frozen=True):
         return self.aggregated.accuracy - self.accuracy
 
 
-def table_one(laboratory: ExperimentRunner, seeds: int) -> Result:
+def table_one(runner: ExperimentRunner, seeds: int) -> Result:
     """Run the experiment for seeds 0 to ``seeds`` - 1. Raises OperatorError."""
-    settings = MNIST if laboratory.is_mnist else DIGITS
+    settings = MNIST if runner.is_mnist else DIGITS
     runs = []
     for seed in range(seeds):
-        laboratory.reporter.step(f"seed {seed}: pretraining", seed, seeds)
-        start = _start(laboratory, settings, seed)
-        laboratory.reporter.step(f"seed {seed}: five participants", seed, seeds)
-        run = _run(laboratory, settings, seed, start)
-        laboratory.reporter.say(
+        runner.reporter.step(f"seed {seed}: pretraining", seed, seeds)
+        start = _pretrain(runner, settings, seed)
+        runner.reporter.step(f"seed {seed}: five participants", seed, seeds)
+        run = _run_seed(runner, settings, seed, start)
+        runner.reporter.log(
             f"seed {seed}: initial {run.start.accuracy:.2%}, participants {run.accuracy:.2%}, "
             f"aggregated {run.aggregated.accuracy:.2%}"
         )
         runs.append(run)
-    return result_of(runs, settings, is_mnist=laboratory.is_mnist)
+    return build_result(runs, settings, is_mnist=runner.is_mnist)
 
 
-def _start(laboratory: ExperimentRunner, settings: Settings, seed: int) -> Path:
-    last = laboratory.shards(first=settings.start_shards - 1, of=settings.start_shards, seed=seed)
-    return starting_model(laboratory, last, msgspec.structs.replace(settings.start_training, seed=seed))
+def _pretrain(runner: ExperimentRunner, settings: Settings, seed: int) -> Path:
+    last_shard = runner.shards(first=settings.start_shards - 1, count=settings.start_shards, seed=seed)
+    return pretrain_initial_model(runner, last_shard, msgspec.structs.replace(settings.start_training, seed=seed))
 
 
-def _run(laboratory: ExperimentRunner, settings: Settings, seed: int, start: Path) -> Run:
+def _run_seed(runner: ExperimentRunner, settings: Settings, seed: int, start: Path) -> Run:
     training = msgspec.structs.replace(settings.training, seed=seed)
     plan = ClusterPlan(
         nodes=NODES,
-        data=laboratory.shards(first=0, of=settings.shards, seed=seed),
+        data=runner.shards(first=0, count=settings.shards, seed=seed),
         training=training,
         initial=start,
         rounds=Rounds(last=1, quorum=NODES),
     )
-    with laboratory.running(laboratory.new_cluster(plan)) as cluster:
-        updates = until(lambda: _updates(cluster), "all updates", WITHIN_S)
-        begun, aggregated = until(lambda: _judged(cluster), "the aggregated model to be evaluated", WITHIN_S)
-    return Run(seed, begun, updates, aggregated)
+    with runner.running(runner.new_cluster(plan)) as cluster:
+        updates = wait_until(lambda: _collect_updates(cluster), "all updates", TIMEOUT_S)
+        initial, aggregated = wait_until(
+            lambda: _evaluated_models(cluster), "the aggregated model to be evaluated", TIMEOUT_S
+        )
+    return Run(seed, initial, updates, aggregated)
 
 
-def _judged(cluster: LocalCluster) -> list[LineageEntry] | None:
+def _evaluated_models(cluster: LocalCluster) -> list[LineageEntry] | None:
     """Return the initial and the aggregated model once the sites have evaluated both."""
     models = cluster.nodes[0].lineage()
     return models if len(models) == 2 and models[1].metrics is not None else None
 
 
-def _updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None:
+def _collect_updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None:
     """Return every participant's update once all have finished training."""
-    seen = statuses(cluster.nodes)
-    updates = {status.node: status.update for status in seen if status.update is not None and status.update.round == 1}
+    reports = fetch_statuses(cluster.nodes)
+    updates = {
+        status.node: status.update for status in reports if status.update is not None and status.update.round == 1
+    }
     return updates if len(updates) == NODES else None
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
-def result_of(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Result:
+def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Result:
     """Summarize the runs of all seeds."""
-    accuracy, gain = Spread.of([run.aggregated.accuracy for run in runs]), Spread.of([run.gain for run in runs])
-    local = Spread.of([run.accuracy for run in runs])
+    accuracy, gain = (
+        SummaryStats.from_values([run.aggregated.accuracy for run in runs]),
+        SummaryStats.from_values([run.gain for run in runs]),
+    )
+    local = SummaryStats.from_values([run.accuracy for run in runs])
     return Result(
         name="table1",
         title="Table I: participants and aggregated model",
         method=_method(runs, settings, is_mnist=is_mnist),
         findings=_findings(accuracy, local, gain, is_mnist=is_mnist),
-        reached=gain.mean > 0 and (not is_mnist or _as_the_paper(accuracy, local, gain)),
+        reached=gain.mean > 0 and (not is_mnist or _matches_paper(accuracy, local, gain)),
         settings={
             "data": "mnist" if is_mnist else "digits",
             "seeds": len(runs),
@@ -157,20 +164,20 @@ def result_of(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> Res
     )
 
 
-def _as_the_paper(accuracy: Spread, local: Spread, gain: Spread) -> bool:
+def _matches_paper(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats) -> bool:
     """Return whether the results match or exceed the paper's, at the paper's precision."""
-    aims = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
+    meets_targets = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
         paper_results.GAIN, 4
     )
-    return aims and COMPARABLE[0] <= local.mean <= COMPARABLE[1]
+    return meets_targets and COMPARABLE_ACCURACY_RANGE[0] <= local.mean <= COMPARABLE_ACCURACY_RANGE[1]
 
 
 def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[str]:
     training, start = settings.training, settings.start_training
     images = next(iter(runs[0].updates.values())).samples
-    what = "MNIST" if is_mnist else "the bundled digits, not MNIST: compare the trend, not the values"
+    dataset = "MNIST" if is_mnist else "the bundled digits, not MNIST: compare the trend, not the values"
     return [
-        f"Data: {what}. The split, initial weights and image order depend on the seed (0 to {len(runs) - 1}). Each "
+        f"Data: {dataset}. The split, initial weights and image order depend on the seed (0 to {len(runs) - 1}). Each "
         f"node evaluates models on its own shard, one of {settings.shards}, of the {'10,000' if is_mnist else '360'} "
         "held-out images.",
         f"Initial model: a new network is pretrained on the last of {settings.start_shards} equal shards of the "
@@ -190,20 +197,20 @@ def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[
     ]
 
 
-def _findings(accuracy: Spread, local: Spread, gain: Spread, *, is_mnist: bool) -> list[str]:
+def _findings(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats, *, is_mnist: bool) -> list[str]:
     seeds = f"mean of {accuracy.count} seed{'s' if accuracy.count > 1 else ''}"
     findings = [
         f"The aggregated model reaches {accuracy.mean:.2%} ({seeds}, from {accuracy.least:.2%} to "
         f"{accuracy.most:.2%}); "
         f"paper: {paper_results.AGGREGATED_ACCURACY:.2%}.",
-        f"That is {_points(gain.mean)} points above the participants' mean ({local.mean:.2%}); paper: "
-        f"{_points(paper_results.GAIN)} points, at {paper_results.PARTICIPANTS_MEAN:.2%}.",
+        f"That is {_format_points(gain.mean)} points above the participants' mean ({local.mean:.2%}); paper: "
+        f"{_format_points(paper_results.GAIN)} points, at {paper_results.PARTICIPANTS_MEAN:.2%}.",
     ]
     if not is_mnist:
         return [*findings, "These are the bundled digits, not MNIST: compare the trend, not the values."]
-    reached = _as_the_paper(accuracy, local, gain)
-    aim = f"at least the paper's accuracy and gain, with local models of {COMPARABLE[0]:.0%} to {COMPARABLE[1]:.0%}"
-    return [*findings, f"The target, {aim}, is {'' if reached else 'NOT '}reached."]
+    reached = _matches_paper(accuracy, local, gain)
+    target = f"at least the paper's accuracy and gain, with local models of {COMPARABLE_ACCURACY_RANGE[0]:.0%} to {COMPARABLE_ACCURACY_RANGE[1]:.0%}"
+    return [*findings, f"The target, {target}, is {'' if reached else 'NOT '}reached."]
 
 
 def _rows(run: Run) -> list[dict[str, str | int | float | None]]:
@@ -218,10 +225,10 @@ def _rows(run: Run) -> list[dict[str, str | int | float | None]]:
 
 
 def _table(runs: Sequence[Run]) -> ReportTable:
-    def row(model: str, accuracies: list[float], losses: list[float], *papers: str) -> tuple[str, ...]:
-        accuracy, loss = Spread.of(accuracies), Spread.of(losses)
-        cells = f"{accuracy.mean:.2%}", _points(accuracy.deviation), f"{loss.mean:.4f}", f"{loss.deviation:.4f}"
-        return (model, *cells, *papers)
+    def row(model: str, accuracies: list[float], losses: list[float], *paper_values: str) -> tuple[str, ...]:
+        accuracy, loss = SummaryStats.from_values(accuracies), SummaryStats.from_values(losses)
+        cells = f"{accuracy.mean:.2%}", _format_points(accuracy.deviation), f"{loss.mean:.4f}", f"{loss.deviation:.4f}"
+        return (model, *cells, *paper_values)
 
     names = sorted(runs[0].updates)
     participants = [
@@ -229,12 +236,12 @@ def _table(runs: Sequence[Run]) -> ReportTable:
             name,
             [run.updates[name].accuracy for run in runs],
             [run.updates[name].loss for run in runs],
-            f"{theirs:.2%}",
+            f"{paper_accuracy:.2%}",
             "",
         )
-        for name, theirs in zip(names, paper_results.PARTICIPANTS, strict=True)
+        for name, paper_accuracy in zip(names, paper_results.PARTICIPANTS, strict=True)
     ]
-    gain = Spread.of([run.gain for run in runs])
+    gain = SummaryStats.from_values([run.gain for run in runs])
     return ReportTable(
         f"Table I, mean of {len(runs)} seeds",
         ("model", "accuracy", "± sd", "loss", "± sd", "paper", "loss"),
@@ -261,19 +268,27 @@ def _table(runs: Sequence[Run]) -> ReportTable:
                 f"{paper_results.AGGREGATED_ACCURACY:.2%}",
                 f"{paper_results.AGGREGATED_LOSS}",
             ),
-            ("gain, points", _points(gain.mean), _points(gain.deviation), "", "", _points(paper_results.GAIN), ""),
+            (
+                "gain, points",
+                _format_points(gain.mean),
+                _format_points(gain.deviation),
+                "",
+                "",
+                _format_points(paper_results.GAIN),
+                "",
+            ),
         ],
     )
 
 
-def _points(share: float) -> str:
+def _format_points(fraction: float) -> str:
     """Format an accuracy difference in percentage points."""
-    return f"{100 * share:.2f}"
+    return f"{100 * fraction:.2f}"
 
 
 def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
     seeds = [run.seed for run in runs]
-    each = [(run.seed, update.accuracy) for run in runs for update in run.updates.values()]
+    points = [(run.seed, update.accuracy) for run in runs for update in run.updates.values()]
     references = {
         "paper: initial": 100 * paper_results.INITIAL_ACCURACY,
         "paper: participants, mean": 100 * paper_results.PARTICIPANTS_MEAN,
@@ -286,7 +301,9 @@ def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
         y_label="accuracy on held-out images, %",
         lines=[
             Line("aggregated", seeds, [100 * run.aggregated.accuracy for run in runs], joined=False),
-            Line("participants", [seed for seed, _ in each], [100 * accuracy for _, accuracy in each], joined=False),
+            Line(
+                "participants", [seed for seed, _ in points], [100 * accuracy for _, accuracy in points], joined=False
+            ),
             Line("initial", seeds, [100 * run.start.accuracy for run in runs], joined=False),
         ],
         references=references if is_mnist else {},

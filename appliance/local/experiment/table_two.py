@@ -8,54 +8,54 @@ from msgspec import Struct
 
 from appliance.common.ids import NodeName
 from appliance.local.cluster import NodeProcess
-from appliance.local.cluster_checks import elections, leader_of_all, until
+from appliance.local.cluster_checks import agreed_leader, fetch_elections, wait_until
 from appliance.local.experiment.result import ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
-from appliance.local.timeline import LETTERS, Row, Timeline
+from appliance.local.timeline import ROLE_LETTERS, Timeline, TimelineRow
 from appliance.operator.client import NodeApi
 
 START, ELECTION, RESIGNATION, RE_ELECTION = "start", "election", "resignation", "re-election"
-LEADER, CANDIDATE = LETTERS["leader"], LETTERS["candidate"]
-STEPS = 3
+LEADER, CANDIDATE = ROLE_LETTERS["leader"], ROLE_LETTERS["candidate"]
+STEP_COUNT = 3
 
 
 class TableRow(Struct, frozen=True):
     """An event, with the name of the step in the paper's table that it belongs to."""
 
     name: str
-    row: Row
+    row: TimelineRow
 
 
-def table_two(laboratory: ExperimentRunner) -> Result:
+def table_two(runner: ExperimentRunner) -> Result:
     """Start a cluster, ask its leader to resign, and record all nodes' roles. Raises OperatorError."""
-    reporter = laboratory.reporter
-    reporter.step("starting five nodes", 0, STEPS)
-    files, started_at = laboratory.new_cluster(laboratory.flat_out()), time.time()
-    with laboratory.running(files) as cluster:
+    reporter = runner.reporter
+    reporter.step("starting five nodes", 0, STEP_COUNT)
+    files, started_at = runner.new_cluster(runner.continuous_training_plan()), time.time()
+    with runner.running(files) as cluster:
         timeline = Timeline([node.name for node in cluster.nodes], started_at)
-        first = until(lambda: leader_of_all(cluster), "all nodes to agree on a leader")
-        reporter.say(f"{first.name} is elected")
-        reporter.step("waiting for a committed round", 1, STEPS)
-        until(lambda: leader_of_all(cluster, version=1), "a committed round")
+        first = wait_until(lambda: agreed_leader(cluster), "all nodes to agree on a leader")
+        reporter.log(f"{first.name} is elected")
+        reporter.step("waiting for a committed round", 1, STEP_COUNT)
+        wait_until(lambda: agreed_leader(cluster, version=1), "a committed round")
         NodeApi(first.config.state).resign()
-        reporter.say(f"{first.name} is asked to resign")
-        reporter.step("electing a new leader", 2, STEPS)
+        reporter.log(f"{first.name} is asked to resign")
+        reporter.step("electing a new leader", 2, STEP_COUNT)
 
         def successor() -> NodeProcess | None:
-            leader = leader_of_all(cluster)
+            leader = agreed_leader(cluster)
             return leader if leader is not first else None
 
-        second = until(successor, "all nodes to agree on a new leader")
-        reporter.say(f"{second.name} is elected")
+        second = wait_until(successor, "all nodes to agree on a new leader")
+        reporter.log(f"{second.name} is elected")
         for node in cluster.nodes:
-            timeline.add_elections(node.name, elections(node))
-    return result_of(timeline.rows(), data=laboratory.data.source)
+            timeline.add_elections(node.name, fetch_elections(node))
+    return build_result(timeline.rows(), data=runner.data.source)
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
 
 
-def steps_of(rows: Sequence[Row]) -> list[TableRow]:
+def label_steps(rows: Sequence[TimelineRow]) -> list[TableRow]:
     """Label each row with its step in the paper's table."""
     steps = [TableRow(START, rows[0])]
     elected = False  # True once there has been a leader and no candidate
@@ -68,12 +68,17 @@ def steps_of(rows: Sequence[Row]) -> list[TableRow]:
     return steps
 
 
-def result_of(rows: Sequence[Row], *, data: str) -> Result:
+def build_result(rows: Sequence[TimelineRow], *, data: str) -> Result:
     """Summarize the timeline of role changes."""
-    steps = steps_of(rows)
+    steps = label_steps(rows)
     leaders = _leaders(rows)
-    last = list(rows[-1].states.values())
-    reached = len(leaders) == 2 and leaders[0] != leaders[1] and last.count(LEADER) == 1 and CANDIDATE not in last
+    final_roles = list(rows[-1].states.values())
+    reached = (
+        len(leaders) == 2
+        and leaders[0] != leaders[1]
+        and final_roles.count(LEADER) == 1
+        and CANDIDATE not in final_roles
+    )
     nodes = list(rows[0].states)
     return Result(
         name="table2",
@@ -93,7 +98,7 @@ def result_of(rows: Sequence[Row], *, data: str) -> Result:
             {
                 "after_s": round(step.row.after_s, 3),
                 "step": step.name,
-                "what": step.row.what,
+                "what": step.row.event,
                 "term": step.row.term,
                 **step.row.states,
             }
@@ -113,7 +118,7 @@ def result_of(rows: Sequence[Row], *, data: str) -> Result:
     )
 
 
-def _leaders(rows: Sequence[Row]) -> list[NodeName]:
+def _leaders(rows: Sequence[TimelineRow]) -> list[NodeName]:
     """Return the nodes that became leader, in order."""
     return [
         node
@@ -126,12 +131,12 @@ def _leaders(rows: Sequence[Row]) -> list[NodeName]:
 def _findings(steps: Sequence[TableRow], leaders: Sequence[NodeName], *, reached: bool) -> list[str]:
     if not reached:
         return [f"NOT as in the paper: leaders were {', '.join(leaders) or 'none'}; see the table."]
-    resigned = next(step.row.after_s for step in steps if step.name in (RESIGNATION, RE_ELECTION))
-    again = next(
+    resigned_at = next(step.row.after_s for step in steps if step.name in (RESIGNATION, RE_ELECTION))
+    reelected_at = next(
         step.row.after_s for step in steps if step.name == RE_ELECTION and step.row.states[leaders[1]] == LEADER
     )
     return [
         f"All nodes start as followers; {leaders[0]} is elected; when it resigns, {leaders[1]} is elected, and all "
         "others follow it: the paper's sequence of follower, candidate and leader.",
-        f"The re-election took {max(0.0, again - resigned):.2f} s.",
+        f"The re-election took {max(0.0, reelected_at - resigned_at):.2f} s.",
     ]

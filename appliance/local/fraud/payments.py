@@ -15,16 +15,16 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 BANKS = 5
-PAYMENTS = 100_000
+TRAIN_SIZE = 100_000
 """Training set size per bank."""
-TESTED = 20_000
+VALIDATION_SIZE = 20_000
 """Validation set size per bank. The validation set has every fraud type."""
 SEEDS = (11, 12, 13, 14, 15)
 """Results are medians over these seeds, which were chosen before any model was trained."""
-UNNOTICED = 0.1
-NEVER_SEEN = ((0,), (1,), (2,), (3,), (0, 2))
+MISLABELLED_FRACTION = 0.1
+MISSING_FRAUD_TYPES = ((0,), (1,), (2,), (3,), (0, 2))
 """The fraud types missing from each bank's training data, as indices into ``FRAUD_TYPES``."""
-LEAST_SHARE, MOST_SHARE = 0.001, 0.005
+MIN_FRAUD_RATE, MAX_FRAUD_RATE = 0.001, 0.005
 """Bounds for the fraction of payments that have a given fraud type. The fractions differ between banks."""
 
 Columns = dict[str, NDArray[np.float64]]
@@ -32,41 +32,41 @@ COUNTRIES = ("ch", "de", "fr", "it", "at", "es", "uk", "us")
 SHOPS = ("food", "fuel", "travel", "clothes", "electronics", "games", "rent", "cash")
 
 
-def _distance(random: np.random.Generator, payments: Columns) -> None:
+def _impossible_distance(rng: np.random.Generator, payments: Columns) -> None:
     """Two payments too far apart for the time between them, even by plane."""
     count = len(payments["amount"])
-    payments["hours_since_last"] = random.uniform(0.1, 2.0, count)
-    payments["km_from_last"] = random.uniform(3000, 12_000, count)
+    payments["hours_since_last"] = rng.uniform(0.1, 2.0, count)
+    payments["km_from_last"] = rng.uniform(3000, 12_000, count)
 
 
-def _new_account(random: np.random.Generator, payments: Columns) -> None:
+def _new_account(rng: np.random.Generator, payments: Columns) -> None:
     """A large amount from an account that was opened a few days ago."""
     count = len(payments["amount"])
-    payments["account_days"] = random.uniform(1, 20, count)
-    payments["amount"] = random.uniform(3000, 9000, count)
+    payments["account_days"] = rng.uniform(1, 20, count)
+    payments["amount"] = rng.uniform(3000, 9000, count)
 
 
-def _dormant(random: np.random.Generator, payments: Columns) -> None:
+def _dormant_account(rng: np.random.Generator, payments: Columns) -> None:
     """A large amount from an account that has been inactive for months."""
     count = len(payments["amount"])
-    payments["hours_since_last"] = random.uniform(24 * 200, 24 * 700, count)
-    payments["account_days"] = random.uniform(900, 6000, count)
-    payments["amount"] = random.uniform(700, 3000, count)
+    payments["hours_since_last"] = rng.uniform(24 * 200, 24 * 700, count)
+    payments["account_days"] = rng.uniform(900, 6000, count)
+    payments["amount"] = rng.uniform(700, 3000, count)
 
 
-def _activity(random: np.random.Generator, payments: Columns) -> None:
+def _sudden_activity(rng: np.random.Generator, payments: Columns) -> None:
     """Many payments in one day by a customer who usually makes few."""
     count = len(payments["amount"])
-    payments["payments_today"] = random.integers(15, 40, count).astype(float)
-    payments["payments_usual"] = random.uniform(0.1, 2.0, count)
-    payments["hours_since_last"] = random.uniform(0.05, 0.8, count)
+    payments["payments_today"] = rng.integers(15, 40, count).astype(float)
+    payments["payments_usual"] = rng.uniform(0.1, 2.0, count)
+    payments["hours_since_last"] = rng.uniform(0.05, 0.8, count)
 
 
-KINDS: Mapping[str, Callable[[np.random.Generator, Columns], None]] = {
-    "impossible distance": _distance,
+FRAUD_TYPES: Mapping[str, Callable[[np.random.Generator, Columns], None]] = {
+    "impossible distance": _impossible_distance,
     "large amount on a new account": _new_account,
-    "dormant account": _dormant,
-    "sudden activity": _activity,
+    "dormant account": _dormant_account,
+    "sudden activity": _sudden_activity,
 }
 
 
@@ -82,58 +82,58 @@ class Payments:
     """
 
     columns: Columns
-    texts: Mapping[str, NDArray[np.str_]]
-    kind: NDArray[np.int64]
-    noticed: NDArray[np.bool_]
+    categorical: Mapping[str, NDArray[np.str_]]
+    fraud_type: NDArray[np.int64]
+    label: NDArray[np.bool_]
 
     def write(self, path: Path) -> None:
         """Write the payments as a CSV file."""
-        label = np.where(self.noticed, "yes", "no")
+        label = np.where(self.label, "yes", "no")
         numbers = {name: column.round(3) for name, column in self.columns.items()}
-        pyarrow.csv.write_csv(pa.table({**numbers, **self.texts, "fraud": label}), path)
+        pyarrow.csv.write_csv(pa.table({**numbers, **self.categorical, "fraud": label}), path)
 
 
-def payments(bank: int, seed: int, *, tested: bool) -> Payments:
+def generate_payments(bank: int, seed: int, *, held_out: bool) -> Payments:
     """Generate a bank's payments, deterministically from the seed.
 
     With ``held_out``, generate the validation set, which has every fraud type.
     """
-    random = np.random.default_rng((seed, bank, int(tested)))
-    count = TESTED if tested else PAYMENTS
+    rng = np.random.default_rng((seed, bank, int(held_out)))
+    count = VALIDATION_SIZE if held_out else TRAIN_SIZE
     # A bank has the same fraud rates in its training and validation sets.
-    shares = np.random.default_rng((seed, bank)).uniform(LEAST_SHARE, MOST_SHARE, len(KINDS))
-    if not tested:
-        shares[list(NEVER_SEEN[bank])] = 0.0
-    kind = random.choice(np.arange(-1, len(KINDS)), count, p=[1 - shares.sum(), *shares])
-    columns = _honest(random, count, bank)
-    for number, change in enumerate(KINDS.values()):
-        chosen = kind == number
-        some = {name: column[chosen] for name, column in columns.items()}
-        change(random, some)
-        for name, column in some.items():
-            columns[name][chosen] = column
-    texts = {"country": random.choice(COUNTRIES, count), "shop": random.choice(SHOPS, count)}
-    return Payments(columns, texts, kind, (kind >= 0) & (random.random(count) >= UNNOTICED))
+    fraud_rates = np.random.default_rng((seed, bank)).uniform(MIN_FRAUD_RATE, MAX_FRAUD_RATE, len(FRAUD_TYPES))
+    if not held_out:
+        fraud_rates[list(MISSING_FRAUD_TYPES[bank])] = 0.0
+    fraud_type = rng.choice(np.arange(-1, len(FRAUD_TYPES)), count, p=[1 - fraud_rates.sum(), *fraud_rates])
+    columns = _legitimate_payments(rng, count, bank)
+    for index, inject_fraud in enumerate(FRAUD_TYPES.values()):
+        mask = fraud_type == index
+        subset = {name: column[mask] for name, column in columns.items()}
+        inject_fraud(rng, subset)
+        for name, column in subset.items():
+            columns[name][mask] = column
+    categorical = {"country": rng.choice(COUNTRIES, count), "shop": rng.choice(SHOPS, count)}
+    return Payments(columns, categorical, fraud_type, (fraud_type >= 0) & (rng.random(count) >= MISLABELLED_FRACTION))
 
 
-def _honest(random: np.random.Generator, count: int, bank: int) -> Columns:
+def _legitimate_payments(rng: np.random.Generator, count: int, bank: int) -> Columns:
     """Generate legitimate payments, including distant ones, large ones, and ones after inactivity or on busy days."""
-    usual = random.lognormal(0.3, 0.9, count)
-    today = random.poisson(usual).astype(float) + 1
-    hours = random.exponential(24 / usual)
-    asleep = random.random(count) < 0.01
-    hours[asleep] = random.uniform(24 * 150, 24 * 700, asleep.sum())
+    usual = rng.lognormal(0.3, 0.9, count)
+    today = rng.poisson(usual).astype(float) + 1
+    hours = rng.exponential(24 / usual)
+    dormant = rng.random(count) < 0.01
+    hours[dormant] = rng.uniform(24 * 150, 24 * 700, dormant.sum())
     # Legitimate customers had enough time to travel.
-    travels = random.random(count) < 0.05
-    distance = random.exponential(8.0, count)
-    distance[travels] = random.uniform(100, 10_000, travels.sum())
-    hours[travels] = np.maximum(hours[travels], distance[travels] / random.uniform(60, 700, travels.sum()))
-    amount = random.lognormal(3.4 + 0.1 * bank, 1.1, count)
-    dear = random.random(count) < 0.01
-    amount[dear] = random.uniform(1000, 9000, dear.sum())
-    age = random.uniform(1, 6000, count)
-    age[dear] = random.uniform(200, 6000, dear.sum())
-    amount[asleep] = np.minimum(amount[asleep], random.uniform(5, 300, asleep.sum()))
+    travels = rng.random(count) < 0.05
+    distance = rng.exponential(8.0, count)
+    distance[travels] = rng.uniform(100, 10_000, travels.sum())
+    hours[travels] = np.maximum(hours[travels], distance[travels] / rng.uniform(60, 700, travels.sum()))
+    amount = rng.lognormal(3.4 + 0.1 * bank, 1.1, count)
+    large = rng.random(count) < 0.01
+    amount[large] = rng.uniform(1000, 9000, large.sum())
+    age = rng.uniform(1, 6000, count)
+    age[large] = rng.uniform(200, 6000, large.sum())
+    amount[dormant] = np.minimum(amount[dormant], rng.uniform(5, 300, dormant.sum()))
     return {
         "amount": amount,
         "account_days": age,
@@ -141,5 +141,5 @@ def _honest(random: np.random.Generator, count: int, bank: int) -> Columns:
         "km_from_last": distance,
         "payments_today": today,
         "payments_usual": usual,
-        "hour_of_day": random.normal(14, 4, count) % 24,
+        "hour_of_day": rng.normal(14, 4, count) % 24,
     }

@@ -13,18 +13,24 @@ from rich.table import Table
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Rounds, TaskSettings, Training
 from appliance.common.study import Study
-from appliance.config.cluster_init import ClusterPlan, create_cluster, privacy_for
-from appliance.local.cluster import LocalCluster, free_base_port
-from appliance.local.cluster_checks import all_have, fullest, leader_of_all, statuses, until
-from appliance.local.fraud.payments import BANKS, KINDS, NEVER_SEEN, SHOPS, payments
+from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy
+from appliance.local.cluster import LocalCluster, find_free_base_port
+from appliance.local.cluster_checks import (
+    agreed_leader,
+    all_have_version,
+    fetch_statuses,
+    most_complete_lineage,
+    wait_until,
+)
+from appliance.local.fraud.payments import BANKS, FRAUD_TYPES, MISSING_FRAUD_TYPES, SHOPS, generate_payments
 from appliance.local.simulation import Simulation
 from appliance.operator.views import LineageEntry
 
 ROUNDS = 10
-KILLED_IN = (3, 7)
-PERFECT = 0.95
+KILL_ROUNDS = (3, 7)
+PERFECT_F1 = 0.95
 """F1 of a model that detects all fraud, given that a tenth of it is labelled as legitimate."""
-NUMBERS = (
+NUMERIC_COLUMNS = (
     "amount",
     "account_days",
     "hours_since_last",
@@ -39,97 +45,101 @@ TASK = TaskSettings(
     options={
         "label": "fraud",
         "classes": ["no", "yes"],
-        "numbers": list(NUMBERS),
+        "numbers": list(NUMERIC_COLUMNS),
         "categories": {"country": 8, "shop": list(SHOPS)},
     },
 )
 TRAINING = Training(batch_size=128)
 
-_Say = Callable[[str], None]
+_Report = Callable[[str], None]
 
 
-def write_files(folder: Path, seed: int) -> list[Data]:
+def write_datasets(directory: Path, seed: int) -> list[Data]:
     """Write each bank's training and validation files, and return their data settings."""
-    folder.mkdir(parents=True, exist_ok=True)
-    found = []
+    directory.mkdir(parents=True, exist_ok=True)
+    datasets = []
     for bank in range(BANKS):
-        files = [folder / f"bank{bank + 1}.csv", folder / f"bank{bank + 1}-tests.csv"]
-        for file, tested in zip(files, (False, True), strict=True):
-            payments(bank, seed, tested=tested).write(file)
-        found.append(Data("table", files[0], files[1]))
-    return found
+        files = [directory / f"bank{bank + 1}.csv", directory / f"bank{bank + 1}-tests.csv"]
+        for file, held_out in zip(files, (False, True), strict=True):
+            generate_payments(bank, seed, held_out=held_out).write(file)
+        datasets.append(Data("table", files[0], files[1]))
+    return datasets
 
 
-def learn_together(folder: Path, banks: Sequence[Data], say: _Say) -> list[LineageEntry]:
+def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> list[LineageEntry]:
     """Run one node per bank until all rounds are committed, killing the leader twice. Return the lineage."""
     plan = ClusterPlan(
         nodes=BANKS,
-        base_port=free_base_port(BANKS),
+        base_port=find_free_base_port(BANKS),
         name="banks",
         data=banks[0],
         each=tuple(banks),
         task=TASK,
         training=TRAINING,
         rounds=Rounds(last=ROUNDS, interval_s=0.0, deadline_s=60.0, watch="f1"),
-        privacy=privacy_for(BANKS),
+        privacy=default_privacy(BANKS),
     )
-    began = time.monotonic()
-    with LocalCluster.running(create_cluster(folder, plan)) as cluster:
-        say(f"{BANKS} banks with one node each; no payment data leaves a bank")
+    started_at = time.monotonic()
+    with LocalCluster.running(create_cluster(directory, plan)) as cluster:
+        report(f"{BANKS} banks with one node each; no payment data leaves a bank")
         for round_ in range(1, ROUNDS + 1):
             # Version 1 comes from the statistics round, so training round n produces version n + 1.
-            until(lambda: _has(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
+            wait_until(lambda: _is_round_committed(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
             model = _lineage(cluster)[round_ + 1]
-            say(f"{time.monotonic() - began:5.1f} s  round {round_}: {model.updates} banks have trained")
-            if round_ + 1 in KILLED_IN:
-                leader = until(lambda: leader_of_all(cluster), "a leader")
+            report(f"{time.monotonic() - started_at:5.1f} s  round {round_}: {model.updates} banks have trained")
+            if round_ + 1 in KILL_ROUNDS:
+                leader = wait_until(lambda: agreed_leader(cluster), "a leader")
                 leader.kill()
-                say(f"         kill -9 {leader.name}, the leader, in round {round_ + 1}")
-                until(lambda: _has(cluster, round_ + 1), "the next leader's round")  # noqa: B023 - as above
+                report(f"         kill -9 {leader.name}, the leader, in round {round_ + 1}")
+                wait_until(lambda: _is_round_committed(cluster, round_ + 1), "the next leader's round")  # noqa: B023 - as above
                 leader.start()
-        until(lambda: _is_over(cluster), "the final model to be evaluated")
-        say(f"{time.monotonic() - began:5.1f} s  all banks have evaluated the final model")
+        wait_until(lambda: _is_finished(cluster), "the final model to be evaluated")
+        report(f"{time.monotonic() - started_at:5.1f} s  all banks have evaluated the final model")
         return _lineage(cluster)
 
 
-def _has(cluster: LocalCluster, round_: int) -> bool:
-    return any(all_have(round_ + 1, [status]) for status in statuses(cluster.nodes))
+def _is_round_committed(cluster: LocalCluster, round_: int) -> bool:
+    return any(all_have_version(round_ + 1, [status]) for status in fetch_statuses(cluster.nodes))
 
 
 def _lineage(cluster: LocalCluster) -> list[LineageEntry]:
-    found: list[list[LineageEntry]] = [[]]
+    lineages: list[list[LineageEntry]] = [[]]
     for node in cluster.nodes:
         with contextlib.suppress(OperatorError):  # a node was killed, or is starting
-            found.append(node.lineage())
-    return fullest(found)
+            lineages.append(node.lineage())
+    return most_complete_lineage(lineages)
 
 
-def _is_over(cluster: LocalCluster) -> bool:
-    return any(study.state == "finished" for status in statuses(cluster.nodes) for study in status.studies)
+def _is_finished(cluster: LocalCluster) -> bool:
+    return any(study.state == "finished" for status in fetch_statuses(cluster.nodes) for study in status.studies)
 
 
-def compare(folder: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
+def train_baselines(directory: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
     """Return the F1 of each bank's local-only model and of a centralized model, with the same network and rounds."""
     study = Study(name="fraud", task=TASK, training=TRAINING)
-    simulation = Simulation(study, banks, folder)
-    alone = [metrics.f1 or 0.0 for metrics in simulation.alone(ROUNDS)]
-    everything = folder / "all.csv"
+    simulation = Simulation(study, banks, directory)
+    local_only = [metrics.f1 or 0.0 for metrics in simulation.train_local_only(ROUNDS)]
+    pooled_file = directory / "all.csv"
     tables = [pyarrow.csv.read_csv(bank.path) for bank in banks]
-    pyarrow.csv.write_csv(pa.concat_tables(tables), everything)
-    return alone, simulation.pooled(Data("table", everything, banks[0].held_out), ROUNDS).f1 or 0.0
+    pyarrow.csv.write_csv(pa.concat_tables(tables), pooled_file)
+    return local_only, simulation.train_centralized(Data("table", pooled_file, banks[0].held_out), ROUNDS).f1 or 0.0
 
 
-def table(alone: Sequence[float], together: float, pooled: float) -> Table:
+def comparison_table(local_only: Sequence[float], federated: float, centralized: float) -> Table:
     """Return the table that compares the models."""
-    found = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
-    found.add_column("training")
-    found.add_column("fraud types never seen")
-    found.add_column("F1", justify="right")
-    kinds = list(KINDS)
-    for bank, f1 in enumerate(alone):
-        found.add_row(f"bank {bank + 1} alone", ", ".join(kinds[kind] for kind in NEVER_SEEN[bank]), f"{f1:.3f}")
-    found.add_row("all banks, federated", "", f"{together:.3f}", style="bold")
-    found.add_row("centralized", "(banks may not pool their data)", f"{pooled:.3f}")
-    found.caption = f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT}."
-    found.caption_justify = "left"
-    return found
+    result = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
+    result.add_column("training")
+    result.add_column("fraud types never seen")
+    result.add_column("F1", justify="right")
+    kinds = list(FRAUD_TYPES)
+    for bank, f1 in enumerate(local_only):
+        result.add_row(
+            f"bank {bank + 1} alone", ", ".join(kinds[kind] for kind in MISSING_FRAUD_TYPES[bank]), f"{f1:.3f}"
+        )
+    result.add_row("all banks, federated", "", f"{federated:.3f}", style="bold")
+    result.add_row("centralized", "(banks may not pool their data)", f"{centralized:.3f}")
+    result.caption = (
+        f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
+    )
+    result.caption_justify = "left"
+    return result

@@ -7,29 +7,29 @@ from typing import assert_never
 
 import msgspec
 
-from appliance.common.buffers import Content
+from appliance.common.buffers import BytesLike
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Monotonic, NodeName, Round, Term, short
+from appliance.common.ids import Monotonic, NodeName, Round, Term, short_digest
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.crypto.envelope.header import parse_header
-from appliance.exchange.aggregator_jobs import ForAnExchange
+from appliance.exchange.aggregator_jobs import ExchangeInput
 from appliance.mesh.limits import DedupCache, KeyedRateLimiter
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import CarryOut, Hear, ignore, look_for
+from appliance.node.handlers.base import DeliverStatement, Dispatch, check_model_lost, ignore
 from appliance.node.handlers.sealed import EnvelopeSender
 from appliance.node.services import Services
 from appliance.protocol.messages import ModelProposal, ModelRequest, SignedStatement, encode
-from appliance.protocol.versioning import fitted
+from appliance.protocol.versioning import downgrade_to
 from appliance.rounds import actions
 from appliance.rounds.aggregator_state import AggregationResult
 
-ENVELOPES_WAITING_PER_MEMBER = 4
+MAX_QUEUED_ENVELOPES_PER_MEMBER = 4
 """Limit of the aggregator thread's queue, per member. More is treated as a flood; honest senders retry."""
 
-ENVELOPES_REMEMBERED = 4096
+DEDUP_CACHE_SIZE = 4096
 
-MODELS_AT_ONCE, MODELS_PER_S = 4.0, 0.1
+MODEL_BURST, MODELS_PER_S = 4.0, 0.1
 """Rate limit on models served to a member, reset each round. An honest member needs one or two, and backs off."""
 
 log = logging.getLogger(__name__)
@@ -46,154 +46,160 @@ class AggregatorHandler:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
-        outbound: EnvelopeSender,
+        services: Services,
+        executor: Executor,
+        sender: EnvelopeSender,
         *,
-        carry_out: CarryOut,
-        hear: Hear,
-        pass_on: Callable[[NodeName, ForAnExchange], None],
+        dispatch: Dispatch,
+        deliver_locally: DeliverStatement,
+        on_exchange_message: Callable[[NodeName, ExchangeInput], None],
     ) -> None:
-        self._pass_on = pass_on
-        self._sending_for: Round = 0
-        self._seen = DedupCache(ENVELOPES_REMEMBERED)
-        self._models_sent = KeyedRateLimiter(MODELS_PER_S, MODELS_AT_ONCE)
+        self._on_exchange_message = on_exchange_message
+        self._limiter_round: Round = 0
+        self._seen_envelopes = DedupCache(DEDUP_CACHE_SIZE)
+        self._model_limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
         self._core = core
-        self._shells = shells
-        self._work = shells.aggregator_work
-        self._errands = errands
-        self._carry_out = carry_out
-        self._outbound = outbound
-        self._hear = hear
+        self._services = services
+        self._jobs = services.aggregator_jobs
+        self._executor = executor
+        self._dispatch = dispatch
+        self._sender = sender
+        self._deliver_locally = deliver_locally
 
-    def end(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Drop the term's keys and sums after this node has lost leadership."""
-        self._errands.on_aggregator(self._work.end, ignore)
+        self._executor.run_on_aggregator(self._jobs.end_term, ignore)
 
-    def open(self, peer: NodeName, envelope: memoryview) -> None:
+    def on_envelope(self, peer: NodeName, envelope: memoryview) -> None:
         """Decrypt an envelope addressed to the leader. Raises RemoteError if the queue is full.
 
         Duplicates from the same peer are dropped: they follow a broken connection, or are meant to waste CPU time.
         """
-        if self._shells.aggregator.backlog >= ENVELOPES_WAITING_PER_MEMBER * (len(self._shells.mesh.peers) + 1):
+        if self._services.aggregator_thread.backlog >= MAX_QUEUED_ENVELOPES_PER_MEMBER * (
+            len(self._services.mesh.peers) + 1
+        ):
             raise RemoteError("too many envelopes are waiting to be decrypted")
         # Deduplicate per peer. Otherwise a peer could submit a salt first to get another peer's envelope dropped.
-        if not self._seen.first(peer, peer.encode() + parse_header(envelope).salt):
+        if not self._seen_envelopes.add_if_new(peer, peer.encode() + parse_header(envelope).salt):
             return
-        self._errands.on_aggregator(
-            functools.partial(self._work.open, envelope),
-            functools.partial(self._opened, peer),
-            functools.partial(self._not_opened, peer),
+        self._executor.run_on_aggregator(
+            functools.partial(self._jobs.decrypt, envelope),
+            functools.partial(self._on_decrypted, peer),
+            functools.partial(self._on_decrypt_failed, peer),
         )
 
-    def _not_opened(self, peer: NodeName, error: Exception) -> None:
+    def _on_decrypt_failed(self, peer: NodeName, error: Exception) -> None:
         """Report the error. If it is local, such as a full disk, fail the round: another leader may succeed."""
-        self._errands.envelope_failed(peer, error)
+        self._executor.on_envelope_error(peer, error)
         if not isinstance(error, RemoteError):
-            open_now = self._core.term, self._core.studies.next_round
-            self._carry_out(self._core.aggregator.aggregation_failed(*open_now, str(error), self._now()))
+            term_and_round = self._core.term, self._core.studies.next_round
+            self._dispatch(self._core.aggregator.on_aggregation_failed(*term_and_round, str(error), self._now()))
 
-    def _opened(self, peer: NodeName, content: ForAnExchange | ModelRequest) -> None:
+    def _on_decrypted(self, peer: NodeName, content: ExchangeInput | ModelRequest) -> None:
         if isinstance(content, ModelRequest):
-            if self._sending_for != self._core.studies.next_round:
-                self._sending_for = self._core.studies.next_round
-                self._models_sent = KeyedRateLimiter(MODELS_PER_S, MODELS_AT_ONCE)
-            if not self._models_sent.admits(peer, self._now()):
-                self._errands.refused(f"a model request from {peer}", "too many requests in this round")
+            if self._limiter_round != self._core.studies.next_round:
+                self._limiter_round = self._core.studies.next_round
+                self._model_limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
+            if not self._model_limiter.allow(peer, self._now()):
+                self._executor.log_rejection(f"a model request from {peer}", "too many requests in this round")
                 return
-            serve = functools.partial(self._work.serve, content)
-            self._errands.on_aggregator(serve, functools.partial(self._outbound.answer, peer))
+            serve = functools.partial(self._jobs.serve_model, content)
+            self._executor.run_on_aggregator(serve, functools.partial(self._sender.send_reply, peer))
             return
-        self._pass_on(peer, content)
+        self._on_exchange_message(peer, content)
 
-    def perform(self, action: actions.LeadingAction) -> None:
-        work = self._work
+    def execute(self, action: actions.CommonAggregatorAction) -> None:
+        jobs = self._jobs
         match action:
             case actions.BroadcastStatement():
-                self._say(action)
-            case actions.MakeLeaderKey(term):
-                key_ready = functools.partial(self._key_ready, term)
-                self._errands.on_aggregator(functools.partial(work.begin, term), key_ready)
+                self._broadcast_statement(action)
+            case actions.GenerateLeaderKey(term):
+                key_ready = functools.partial(self._on_key_ready, term)
+                self._executor.run_on_aggregator(functools.partial(jobs.begin_term, term), key_ready)
             case actions.Aggregate() | actions.RestoreModel():
-                self._make_proposed(action)
-            case actions.ObtainModel(digest, peer):
-                log.debug("asking %s for the committed model %s", peer, short(digest), extra={"peer": peer})
-                want = functools.partial(self._shells.participant_work.want_model, digest)
-                self._errands.aside(want, functools.partial(self._shells.mesh.send, peer))
+                self._build_proposed_model(action)
+            case actions.FetchModelFromPeer(digest, peer):
+                log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
+                request = functools.partial(self._services.participant_jobs.build_direct_model_request, digest)
+                self._executor.run_in_pool(request, functools.partial(self._services.mesh.send, peer))
             case actions.Propose(model):
-                self._errands.keep(self._propose(self._bound(model).stamped(self._shells.wall().timestamp())))
-            case actions.ProposeSum(locked):
-                self._errands.keep(self._propose(locked))
-            case actions.HandOver():
-                self._errands.keep(self._hand_over())
+                self._executor.spawn(
+                    self._propose(
+                        self._with_study_digest(model).with_timestamp(self._services.wall_clock().timestamp())
+                    )
+                )
+            case actions.ProposeSum(masked_sum):
+                self._executor.spawn(self._propose(masked_sum))
+            case actions.ReleaseLeadership():
+                self._executor.spawn(self._transfer_leadership())
             case _:
                 assert_never(action)
 
-    def _say(self, action: actions.BroadcastStatement) -> None:
+    def _broadcast_statement(self, action: actions.BroadcastStatement) -> None:
         """Sign and send a statement, with the proposed model attached if requested. The local copy is not signed."""
         statement = action.statement
         if not action.with_body or not isinstance(statement, ModelProposal):
             self._send_signed(action, b"")
             return
         if statement.kind == "sum":  # still masked, so it needs no encryption
-            self._send_signed(action, self._shells.models.view(statement.digest))
+            self._send_signed(action, self._services.models.view(statement.digest))
             return
-        seal = functools.partial(self._work.seal_proposed, statement.digest)
-        self._errands.on_aggregator(seal, functools.partial(self._send_signed, action))
+        seal = functools.partial(self._jobs.seal_proposed, statement.digest)
+        self._executor.run_on_aggregator(seal, functools.partial(self._send_signed, action))
 
-    def _send_signed(self, action: actions.BroadcastStatement, body: Content) -> None:
-        statement = fitted(action.statement, self._shells.mesh.level)
+    def _send_signed(self, action: actions.BroadcastStatement, body: BytesLike) -> None:
+        statement = downgrade_to(action.statement, self._services.mesh.protocol_version)
         payload = encode(statement)
-        identity = self._shells.credentials.identity
+        identity = self._services.credentials.identity
         signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload), memoryview(body))
         if action.to is None:
-            self._shells.mesh.broadcast(signed)
-            self._hear(statement)
+            self._services.mesh.broadcast(signed)
+            self._deliver_locally(statement)
         else:
-            self._shells.mesh.broadcast(signed, to=action.to)
+            self._services.mesh.broadcast(signed, to=action.to)
 
-    def _key_ready(self, term: Term, key: tuple[bytes, bytes]) -> None:
-        self._carry_out(self._core.aggregator.key_ready(term, *key, self._now()))
+    def _on_key_ready(self, term: Term, key: tuple[bytes, bytes]) -> None:
+        self._dispatch(self._core.aggregator.on_key_ready(term, *key, self._now()))
 
-    def _make_proposed(self, action: actions.Aggregate | actions.RestoreModel) -> None:
+    def _build_proposed_model(self, action: actions.Aggregate | actions.RestoreModel) -> None:
         aggregator, term, round_ = self._core.aggregator, action.term, action.round
 
-        def done(made: AggregationResult) -> None:
-            self._errands.mended("state")
-            self._carry_out(self._core.model_stored(made.digest, self._now()))
-            self._carry_out(aggregator.aggregated(term, round_, made, self._now()))
+        def on_done(result: AggregationResult) -> None:
+            self._executor.clear_fault("state")
+            self._dispatch(self._core.on_model_stored(result.digest, self._now()))
+            self._dispatch(aggregator.on_aggregated(term, round_, result, self._now()))
 
-        def failed(error: Exception) -> None:
-            self._errands.failed("aggregation", error)
+        def on_error(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
             if isinstance(action, actions.RestoreModel):
-                look_for(action.digest, self._core, self._shells)
-            self._carry_out(aggregator.aggregation_failed(term, round_, str(error), self._now()))
+                check_model_lost(action.digest, self._core, self._services)
+            self._dispatch(aggregator.on_aggregation_failed(term, round_, str(error), self._now()))
 
         match action:
             case actions.Aggregate():
-                self._errands.on_aggregator(self._work.aggregate, done, failed)
-            case actions.RestoreModel(digest=former):
-                self._errands.on_aggregator(functools.partial(self._work.bring_back, former), done, failed)
+                self._executor.run_on_aggregator(self._jobs.aggregate, on_done, on_error)
+            case actions.RestoreModel(digest=target):
+                self._executor.run_on_aggregator(functools.partial(self._jobs.restore_model, target), on_done, on_error)
 
-    def _bound(self, model: GlobalModel) -> GlobalModel:
-        agenda = self._core.aggregator.agenda
-        return model if agenda is None else msgspec.structs.replace(model, study_digest=agenda.study.digest)
+    def _with_study_digest(self, model: GlobalModel) -> GlobalModel:
+        plan = self._core.aggregator.plan
+        return model if plan is None else msgspec.structs.replace(model, study_digest=plan.study.digest)
 
     async def _propose(self, entry: GlobalModel | MaskedSum) -> None:
-        content = msgspec.msgpack.encode(fitted(entry, self._shells.mesh.level))
+        content = msgspec.msgpack.encode(downgrade_to(entry, self._services.mesh.protocol_version))
         try:
-            place = await self._shells.consensus.propose(content)
+            position = await self._services.consensus.propose(content)
         except StateError:
             raise
         except OperatorError as error:
-            self._carry_out(self._core.on_own_proposal_rejected(str(error), self._now()))
+            self._dispatch(self._core.on_own_proposal_rejected(str(error), self._now()))
             return
-        if place is None:
-            self._carry_out(self._core.aggregator.proposal_refused(self._now()))
+        if position is None:
+            self._dispatch(self._core.aggregator.on_proposal_rejected(self._now()))
 
-    async def _hand_over(self) -> None:
-        if not await self._shells.consensus.resign():
-            self._carry_out(self._core.hand_over_declined(self._now()))
+    async def _transfer_leadership(self) -> None:
+        if not await self._services.consensus.resign():
+            self._dispatch(self._core.on_leadership_transfer_failed(self._now()))
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()

@@ -8,10 +8,10 @@ from appliance.node.services import Services
 from appliance.protocol.messages import LeaderStatement
 from appliance.rounds.actions import Action
 
-CarryOut = Callable[[Iterable[Action]], None]
+Dispatch = Callable[[Iterable[Action]], None]
 """Executes the actions that the core returned for an event."""
 
-Hear = Callable[[LeaderStatement], None]
+DeliverStatement = Callable[[LeaderStatement], None]
 """Delivers a statement that this node broadcasts to the node itself."""
 
 
@@ -19,7 +19,7 @@ def ignore(_: object) -> None:
     """Discard a job's result."""
 
 
-def look_for(digest: Digest, core: NodeCore, shells: Services) -> None:
+def check_model_lost(digest: Digest, core: NodeCore, services: Services) -> None:
     """Tell the core if a failed job found a model corrupt and removed it, so that the model is fetched again."""
-    if not shells.models.has(digest):
-        core.models_dropped(frozenset({digest}))
+    if not services.models.has(digest):
+        core.on_models_removed(frozenset({digest}))

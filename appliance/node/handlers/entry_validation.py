@@ -12,19 +12,19 @@ from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.node.services import Services
-from appliance.pki.request_signing import check, is_current
-from appliance.protocol.log_entries import read_entry
+from appliance.pki.request_signing import has_current_certificate, verify_request
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import SignedRequest
 from appliance.raft.messages import Index
 from appliance.raft.proposal import Objection, Proposal
 from appliance.validation.context import Observations
 from appliance.validation.validator import is_well_formed, validate
 
-FETCH_EVERY_S = 5.0
+FETCH_INTERVAL_S = 5.0
 COMMIT_TIMEOUT_S = 15.0
 """Added to the time for two model transfers. After this timeout the leader is replaced, and its successor drops the
 entries that have no quorum certificate."""
-REPORT_AFTER_S = 5.0
+REPORT_DELAY_S = 5.0
 LOG_INTERVAL_S = 60.0
 
 log = logging.getLogger(__name__)
@@ -40,104 +40,104 @@ class ValidationHandler:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
+        services: Services,
+        executor: Executor,
         cluster: Cluster,
-        sums: SecAggParticipantHandler,
+        secagg: SecAggParticipantHandler,
         *,
         fetch: Callable[[Digest], None],
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._errands = errands
+        self._services = services
+        self._executor = executor
         self._cluster = cluster
-        self._sums = sums
+        self._secagg = secagg
         self._fetch = fetch
-        self._fetched = Throttle(FETCH_EVERY_S)
-        self._logged = Throttle(LOG_INTERVAL_S)
+        self._fetch_throttle = Throttle(FETCH_INTERVAL_S)
+        self._log_throttle = Throttle(LOG_INTERVAL_S)
         self._objection: tuple[Term, Objection] | None = None
-        self._is_opposed = False
+        self._lease_revoked = False
         self._position: tuple[Term, Index] = 0, 0
-        self._stalled_since = shells.clock()
+        self._stalled_since = services.clock()
 
     def accepts(self, data: bytes) -> bool:
-        """Implement ``StateMachine.accepts``."""
-        return is_well_formed(data, self.has_signed)
+        """Implement ``StateMachine.is_well_formed``."""
+        return is_well_formed(data, self.has_valid_signature)
 
-    def has_signed(self, demanded: SignedRequest) -> bool:
+    def has_valid_signature(self, request: SignedRequest) -> bool:
         """Return whether a request is signed by the site that it names as its author."""
         try:
-            check(demanded, self._shells.credentials.trust, self._cluster.name)
+            verify_request(request, self._services.credentials.trust, self._cluster.name)
         except RemoteError:
             return False
         return True
 
-    def _is_current(self, demanded: SignedRequest) -> bool:
-        return is_current(demanded, self._shells.credentials.trust, self._shells.wall())
+    def _is_current(self, request: SignedRequest) -> bool:
+        return has_current_certificate(request, self._services.credentials.trust, self._services.wall_clock())
 
-    def may_propose(self, demanded: SignedRequest) -> bool:
+    def may_propose(self, request: SignedRequest) -> bool:
         """Return whether followers can be expected to accept a request's signature."""
-        return self.has_signed(demanded) and self._is_current(demanded)
+        return self.has_valid_signature(request) and self._is_current(request)
 
     def validate(self, proposal: Proposal) -> Objection | None:
         """Implement ``StateMachine.validate``."""
-        core, now = self._core, self._shells.clock()
-        local = Observations(
+        core, now = self._core, self._services.clock()
+        observations = Observations(
             node=core.node,
-            is_signed=self.has_signed,
+            is_signed=self.has_valid_signature,
             is_current=self._is_current,
-            founding_protocol=self._cluster.founding_protocol,
+            bootstrap_protocol=self._cluster.founding_protocol,
             stored=core.stored,
-            live=self._shells.consensus.live_peers(),
-            cohort=self._sums.verified_cohort,
-            unmasked=self._sums.unmasked,
-            update=core.participant.kept,
+            live=self._services.consensus.live_peers(),
+            cohort=self._secagg.verified_cohort,
+            unmasked=self._secagg.unmasked,
+            update=core.participant.pending_update,
             waited_s=now - core.advanced_at,
         )
-        objection = validate(proposal, core.studies, local)
+        objection = validate(proposal, core.studies, observations)
         if proposal.leader == core.node:
             return objection
         self._objection = None if objection is None else (proposal.term, objection)
         if objection is not None and not objection.is_invalid:
             self._fetch_missing(proposal, objection.index, now)
-        elif objection is not None and self._logged.allows(proposal.term, now):
+        elif objection is not None and self._log_throttle.allows(proposal.term, now):
             text = "rejecting entry %d from leader %s: %s"
             log.warning(text, objection.index, proposal.leader, objection.reason, extra={"peer": proposal.leader})
         return objection
 
     def _fetch_missing(self, proposal: Proposal, index: Index, now: Monotonic) -> None:
-        entry = next(each for each in proposal.entries if each.index == index)
-        found = read_entry(entry.data) if entry.kind == "data" else None
-        masked = self._core.studies.locked
-        if not isinstance(found, GlobalModel | MaskedSum):
+        entry = next(candidate for candidate in proposal.entries if candidate.index == index)
+        decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
+        masked_sum = self._core.studies.masked_sum
+        if not isinstance(decoded, GlobalModel | MaskedSum):
             return
-        needed = (found.digest,) if masked is None else (masked.base, masked.digest, found.digest)
+        needed = (decoded.digest,) if masked_sum is None else (masked_sum.base, masked_sum.digest, decoded.digest)
         missing = next((digest for digest in needed if digest not in self._core.stored), None)
-        if missing is not None and self._fetched.allows(missing, now):
+        if missing is not None and self._fetch_throttle.allows(missing, now):
             self._fetch(missing)
 
     def tick(self) -> None:
         """Replace a leader whose entries are invalid, or are not committed in time."""
-        status, now = self._shells.consensus.status(), self._shells.clock()
+        status, now = self._services.consensus.status(), self._services.clock()
         position = status.term, status.commit_index
         if position != self._position or status.commit_index >= status.last_index:
             self._position, self._stalled_since = position, now
         if self._objection and (self._objection[0], self._objection[1].index) <= position:
             self._objection = None
         is_late = now - self._stalled_since >= COMMIT_TIMEOUT_S + 2 * self._core.transfer.seconds
-        was_opposed = self._is_opposed
-        self._is_opposed = self._objection is not None and (is_late or self._objection[1].is_invalid)
-        if self._is_opposed:
-            self._shells.consensus.forsake()
-        elif was_opposed:
-            self._shells.consensus.restore_lease()
+        was_revoked = self._lease_revoked
+        self._lease_revoked = self._objection is not None and (is_late or self._objection[1].is_invalid)
+        if self._lease_revoked:
+            self._services.consensus.revoke_lease()
+        elif was_revoked:
+            self._services.consensus.restore_lease()
         elif is_late and self._core.leader == self._core.node:
             self._stalled_since = now
             log.warning("resigning: too few members signed entry %d; see their logs", position[1] + 1)
-            self._errands.keep(self._resign())
+            self._executor.spawn(self._resign())
 
     async def _resign(self) -> None:
-        await self._shells.consensus.resign()
+        await self._services.consensus.resign()
 
     @property
     def faults(self) -> dict[str, str]:
@@ -145,7 +145,7 @@ class ValidationHandler:
         if self._objection is None:
             return {}
         objection = self._objection[1]
-        if not objection.is_invalid and self._shells.clock() - self._stalled_since < REPORT_AFTER_S:
+        if not objection.is_invalid and self._services.clock() - self._stalled_since < REPORT_DELAY_S:
             return {}
         text = f"this node is not signing entry {objection.index} from leader {self._core.leader}: {objection.reason}"
         return {"validation": text}

@@ -6,17 +6,17 @@ from collections.abc import Callable
 
 import msgspec
 
-from appliance.common.absence import listed
+from appliance.common.absence import format_names
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Cluster
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.services import Services
-from appliance.pki.request_signing import sign
-from appliance.protocol.messages import UpgradeSigned, UpgradeWanted
-from appliance.protocol.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, read_demand
-from appliance.protocol.versioning import PROTOCOL
+from appliance.pki.request_signing import sign_request
+from appliance.protocol.messages import UpgradeReply, UpgradeRequest
+from appliance.protocol.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, decode_site_request
+from appliance.protocol.versioning import PROTOCOL_VERSION
 
 COLLECT_TIMEOUT_S = 10.0
 RETRY_INTERVAL_S = 0.5
@@ -28,31 +28,31 @@ class ProtocolUpgradeHandler:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
+        services: Services,
+        executor: Executor,
         cluster: Cluster,
         is_signed: Callable[[SignedRequest], bool],
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._errands = errands
+        self._services = services
+        self._executor = executor
         self._cluster = cluster
         self._is_signed = is_signed
         self._signatures: dict[NodeName, SignedRequest] = {}
-        self._proposed_in: Term | None = None
+        self._proposed_in_term: Term | None = None
 
     @property
-    def is_founding(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Whether this is a new cluster whose log does not state a protocol version yet."""
         return self._core.studies.awaits_protocol(self._cluster.founding_protocol)
 
-    def found(self) -> None:
+    def maybe_bootstrap(self) -> None:
         """Propose the initial protocol version if this node leads a new cluster."""
-        if self.is_founding and self._core.is_leading and self._proposed_in != self._core.term:
-            self._proposed_in = self._core.term
-            self._errands.keep(self._found())
+        if self.is_bootstrapping and self._core.is_leading and self._proposed_in_term != self._core.term:
+            self._proposed_in_term = self._core.term
+            self._executor.spawn(self._bootstrap())
 
-    async def _found(self) -> None:
+    async def _bootstrap(self) -> None:
         with contextlib.suppress(OperatorError):  # already in the log
             await self._propose(ProtocolUpgrade(self._cluster.founding_protocol, {}))
 
@@ -62,45 +62,49 @@ class ProtocolUpgradeHandler:
         Raises:
             OperatorError: a member has not signed.
         """
-        term, end = self._core.term, self._shells.clock() + COLLECT_TIMEOUT_S
+        term, deadline = self._core.term, self._services.clock() + COLLECT_TIMEOUT_S
         self._signatures = {self._core.node: self._sign(term)}
         while self._core.term == term and self._core.is_leading:
-            members = self._shells.consensus.status().membership.names
-            if self._proposed_in == term:
+            members = self._services.consensus.status().membership.names
+            if self._proposed_in_term == term:
                 return True
             if not (missing := members - self._signatures.keys()):
-                self._proposed_in = term
-                return await self._propose(ProtocolUpgrade(PROTOCOL, {n: self._signatures[n] for n in sorted(members)}))
-            if self._shells.clock() >= end:
-                raise OperatorError(f"no signature from {listed(missing)}: upgrade and start each member, or remove it")
+                self._proposed_in_term = term
+                return await self._propose(
+                    ProtocolUpgrade(PROTOCOL_VERSION, {n: self._signatures[n] for n in sorted(members)})
+                )
+            if self._services.clock() >= deadline:
+                raise OperatorError(
+                    f"no signature from {format_names(missing)}: upgrade and start each member, or remove it"
+                )
             for node in sorted(missing):
-                self._shells.mesh.send(node, UpgradeWanted(term, PROTOCOL))
+                self._services.mesh.send(node, UpgradeRequest(term, PROTOCOL_VERSION))
             await asyncio.sleep(RETRY_INTERVAL_S)
         return False
 
     async def _propose(self, upgrade: ProtocolUpgrade) -> bool:
-        place = None
+        position = None
         try:
-            place = await self._shells.consensus.propose(msgspec.msgpack.encode(upgrade))
+            position = await self._services.consensus.propose(msgspec.msgpack.encode(upgrade))
         finally:
-            if place is None:
-                self._proposed_in = None
-        return place is not None
+            if position is None:
+                self._proposed_in_term = None
+        return position is not None
 
-    def on_message(self, peer: NodeName, message: UpgradeWanted | UpgradeSigned) -> None:
+    def on_message(self, peer: NodeName, message: UpgradeRequest | UpgradeReply) -> None:
         """Sign at the leader's request, or record a member's signature. Raises RemoteError if that is invalid."""
         if message.term != self._core.term:
             return
-        if isinstance(message, UpgradeWanted):
-            if peer == self._core.leader and message.protocol == PROTOCOL:
-                self._shells.mesh.send(peer, UpgradeSigned(message.term, self._sign(message.term)))
+        if isinstance(message, UpgradeRequest):
+            if peer == self._core.leader and message.protocol == PROTOCOL_VERSION:
+                self._services.mesh.send(peer, UpgradeReply(message.term, self._sign(message.term)))
             return
-        request = read_demand(message.signed)
-        expected = peer, AcceptProtocol(PROTOCOL, message.term)
+        request = decode_site_request(message.signed)
+        expected = peer, AcceptProtocol(PROTOCOL_VERSION, message.term)
         if (request.by, request.change) != expected or not self._is_signed(message.signed):
             raise RemoteError("upgrade: not a valid signature of the sender for this protocol version")
         self._signatures[peer] = message.signed
 
     def _sign(self, term: Term) -> SignedRequest:
-        request = SiteRequest(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL, term))
-        return sign(request, self._shells.credentials.identity, self._cluster.name)
+        request = SiteRequest(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL_VERSION, term))
+        return sign_request(request, self._services.credentials.identity, self._cluster.name)

@@ -13,11 +13,11 @@ from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.crypto.envelope.header import EnvelopeKind, Header, parse_header
 from appliance.crypto.envelope.padding import padded_length
 from appliance.exchange.sealed import actions
-from appliance.exchange.sealed.actions import Deliver, RequestToken, TokenReceived
-from appliance.exchange.sealed.anonymous_routing import CrowdsRouter, ForwardToPeer, Way
+from appliance.exchange.sealed.actions import RequestToken, SendUpdate, TokenReceived
+from appliance.exchange.sealed.anonymous_routing import CrowdsRouter, ForwardToPeer, NextHop
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import CarryOut, ignore, look_for
+from appliance.node.handlers.base import Dispatch, check_model_lost, ignore
 from appliance.node.services import Services
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, TokenReply, TokenRequest
 from appliance.rounds.plan import RoundPlan
@@ -34,41 +34,41 @@ class EnvelopeSender:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
+        services: Services,
+        executor: Executor,
         random: Random,
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._errands = errands
+        self._services = services
+        self._executor = executor
         self._random = random
-        self._stem = CrowdsRouter(core.node, random)
+        self._router = CrowdsRouter(core.node, random)
 
     @property
     def _is_direct(self) -> bool:
         """Whether the current study sends envelopes only to their recipient, rather than by broadcast."""
-        study = self._core.present_study
+        study = self._core.current_study
         return study is None or study.delivery.mode == "direct"
 
     @property
     def leader_key_id(self) -> bytes:
         """The id of the leader's key, or empty without one. Only envelopes for this key are forwarded."""
-        announcement = self._core.participant.announcement
+        announcement = self._core.participant.key_announcement
         return b"" if announcement is None else announcement.key_id
 
-    def send_update(self, within_s: float, sealed: EnvelopeMessage | None) -> None:
+    def send_update(self, max_delay_s: float, sealed: EnvelopeMessage | None) -> None:
         """Send an update after a random delay of up to ``max_delay_s``, so that timing says little about its author."""
         if sealed is not None:
-            self._errands.keep(self._send_update(sealed, self._random.uniform(0.0, within_s)))
+            self._executor.spawn(self._send_update(sealed, self._random.uniform(0.0, max_delay_s)))
 
     async def _send_update(self, sealed: EnvelopeMessage, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         if self._core.leader == self._core.node:
-            self._shells.mesh.send(self._core.node, sealed)
+            self._services.mesh.send(self._core.node, sealed)
         elif self._is_for_leader(parse_header(sealed.envelope)):
-            self._go(sealed, self._stem.begin(self._relays()))
+            self._route(sealed, self._router.first_hop(self._relays()))
 
-    def hand_on(self, message: RelayedEnvelope) -> None:
+    def forward(self, message: RelayedEnvelope) -> None:
         """Forward an envelope that a peer relayed to this node.
 
         An envelope for a previous leader is dropped; its author notices and encrypts the update again.
@@ -84,56 +84,56 @@ class EnvelopeSender:
             raise RemoteError("forwarded an envelope that is not an update")
         sealed = EnvelopeMessage(message.envelope)
         if self._core.leader == self._core.node:
-            self._shells.mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
+            self._services.mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
         elif self._is_for_leader(header):
-            way = self._stem.arrived(header.salt, self._relays())
-            if way is None:
+            hop = self._router.next_hop(header.salt, self._relays())
+            if hop is None:
                 raise RemoteError("forwarded the same envelope too often")
-            self._go(sealed, way)
+            self._route(sealed, hop)
 
     def send_request(self, sealed: EnvelopeMessage) -> None:
         """Send a model request without anonymous routing: it is no secret that a node lacks a model."""
         self._deliver(sealed)
 
-    def answer(self, peer: NodeName, sealed: EnvelopeMessage | None) -> None:
+    def send_reply(self, peer: NodeName, sealed: EnvelopeMessage | None) -> None:
         """Send a model to the peer that delivered the request, or to all nodes in ``broadcast`` mode."""
         if sealed is None:
             return
         if self._is_direct:
-            self._shells.mesh.send(peer, sealed)
+            self._services.mesh.send(peer, sealed)
         else:
             self.broadcast(sealed)
 
     def broadcast(self, sealed: EnvelopeMessage | None) -> None:
         """Send an envelope to all nodes, including this one. Only its recipient can decrypt it."""
         if sealed is not None:
-            self._shells.mesh.broadcast(sealed)
-            self._shells.mesh.send(self._core.node, sealed)
+            self._services.mesh.broadcast(sealed)
+            self._services.mesh.send(self._core.node, sealed)
 
-    def _go(self, sealed: EnvelopeMessage, way: Way, tried: frozenset[NodeName] = frozenset()) -> None:
-        if isinstance(way, ForwardToPeer):
-            again = functools.partial(self._go_elsewhere, sealed, tried | {way.peer})
-            self._shells.mesh.send(way.peer, RelayedEnvelope(sealed.envelope), again)
+    def _route(self, sealed: EnvelopeMessage, hop: NextHop, tried: frozenset[NodeName] = frozenset()) -> None:
+        if isinstance(hop, ForwardToPeer):
+            reroute = functools.partial(self._reroute, sealed, tried | {hop.peer})
+            self._services.mesh.send(hop.peer, RelayedEnvelope(sealed.envelope), reroute)
         else:
             self._deliver(sealed)
 
-    def _go_elsewhere(self, sealed: EnvelopeMessage, tried: frozenset[NodeName]) -> None:
+    def _reroute(self, sealed: EnvelopeMessage, tried: frozenset[NodeName]) -> None:
         """Choose another hop because the chosen peer is unreachable, for example after a crash.
 
         Otherwise the author would wait in vain for a receipt, and then for its next retry.
         """
         if self._is_for_leader(parse_header(sealed.envelope)):
-            self._go(sealed, self._stem.begin(self._relays() - tried), tried)
+            self._route(sealed, self._router.first_hop(self._relays() - tried), tried)
 
     def _deliver(self, sealed: EnvelopeMessage) -> None:
         if not self._is_direct:
             self.broadcast(sealed)
         elif self._core.leader is not None:
-            self._shells.mesh.send(self._core.leader, sealed)
+            self._services.mesh.send(self._core.leader, sealed)
 
     def _relays(self) -> frozenset[NodeName]:
         """Return the candidate hops: all live members except the leader."""
-        live = self._shells.consensus.live_peers() & frozenset(self._shells.mesh.peers)
+        live = self._services.consensus.live_peers() & frozenset(self._services.mesh.peers)
         return (live | {self._core.node}) - {self._core.leader or ""}
 
     def _is_for_leader(self, header: Header) -> bool:
@@ -144,140 +144,150 @@ class SealedAggregatorHandler:
     """The aggregator's side of a sealed round: keys, blind tokens and decrypted updates. Runs on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
+        self, core: NodeCore, services: Services, executor: Executor, sender: EnvelopeSender, *, dispatch: Dispatch
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._work = shells.aggregator_work
-        self._errands = errands
-        self._outbound = outbound
-        self._carry_out = carry_out
+        self._services = services
+        self._jobs = services.aggregator_jobs
+        self._executor = executor
+        self._sender = sender
+        self._dispatch = dispatch
 
-    def opened(self, update: actions.OpenedUpdate) -> None:
+    def on_update(self, update: actions.UpdateDecrypted) -> None:
         """Pass a decrypted update to the aggregator."""
         # An update for a past round is a duplicate or comes from a restarted node, so only its author is told.
-        if update.refusal and update.round >= self._core.studies.next_round:
+        if update.rejection and update.round >= self._core.studies.next_round:
             # Omit the delivering peer: the log must not reveal an update's author.
-            self._errands.refused("an update", update.refusal)
-        self._carry_out(self._core.aggregator.take(update, self._now()))
+            self._executor.log_rejection("an update", update.rejection)
+        self._dispatch(self._core.aggregator.on_collector_event(update, self._now()))
 
-    def take(self, member: NodeName, wanted: TokenRequest) -> None:
+    def on_token_request(self, member: NodeName, request: TokenRequest) -> None:
         """Handle a member's request for a blind token."""
-        if member in self._core.aggregator.electorate.members:
-            asked, of = actions.TokenRequested(member, wanted.blinded), (wanted.term, wanted.round)
-            self._carry_out(self._core.aggregator.take(asked, self._now(), of=of))
+        if member in self._core.aggregator.membership.members:
+            event, term_and_round = actions.TokenRequested(member, request.blinded), (request.term, request.round)
+            self._dispatch(self._core.aggregator.on_collector_event(event, self._now(), for_round=term_and_round))
 
-    def perform(
-        self, action: actions.StartCollecting | actions.SignToken | actions.CountUpdate | actions.SendReceipt
+    def execute(
+        self, action: actions.StartCollecting | actions.SignToken | actions.AddUpdate | actions.SendReceipt
     ) -> None:
-        work = self._work
+        jobs = self._jobs
         match action:
-            case actions.StartCollecting(term, agenda):
-                self._start(term, agenda)
+            case actions.StartCollecting(term, plan):
+                self._start_round(term, plan)
             case actions.SignToken(member, blinded):
                 self._sign_token(member, blinded)
-            case actions.CountUpdate(handle):
-                self._errands.on_aggregator(functools.partial(work.count, handle), ignore)
+            case actions.AddUpdate(handle):
+                self._executor.run_on_aggregator(functools.partial(jobs.add_update, handle), ignore)
             case actions.SendReceipt(handle, accepted, reason):
-                answer = functools.partial(work.answer, handle, accepted=accepted, reason=reason)
-                self._errands.on_aggregator(answer, self._outbound.broadcast)
+                seal_receipt = functools.partial(jobs.seal_receipt, handle, accepted=accepted, reason=reason)
+                self._executor.run_on_aggregator(seal_receipt, self._sender.broadcast)
             case _:
                 assert_never(action)
 
-    def _start(self, term: Term, agenda: RoundPlan) -> None:
-        aggregator, round_ = self._core.aggregator, agenda.round
+    def _start_round(self, term: Term, plan: RoundPlan) -> None:
+        aggregator, round_ = self._core.aggregator, plan.round
 
-        def begun(token_key: bytes) -> None:
-            self._carry_out(aggregator.take(actions.TokenKeyMade(token_key), self._now(), of=(term, round_)))
+        def on_started(token_key: bytes) -> None:
+            self._dispatch(
+                aggregator.on_collector_event(actions.TokenKeyCreated(token_key), self._now(), for_round=(term, round_))
+            )
 
-        def failed(error: Exception) -> None:
-            self._errands.failed("aggregation", error)
-            look_for(agenda.base, self._core, self._shells)
-            self._carry_out(aggregator.aggregation_failed(term, round_, str(error), self._now()))
+        def on_error(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
+            check_model_lost(plan.base, self._core, self._services)
+            self._dispatch(aggregator.on_aggregation_failed(term, round_, str(error), self._now()))
 
-        what = (round_, agenda.base, agenda.study, agenda.first)
-        start = functools.partial(self._work.start_round, *what, kind=agenda.kind)
-        self._errands.on_aggregator(start, begun, failed)
+        args = (round_, plan.base, plan.study, plan.initial)
+        start = functools.partial(self._jobs.start_round, *args, kind=plan.kind)
+        self._executor.run_on_aggregator(start, on_started, on_error)
 
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:
-        def failed(error: Exception) -> None:
+        def on_error(error: Exception) -> None:
             if isinstance(error, RemoteError):
-                self._errands.refused(f"a token request from {member}", error.reason)
+                self._executor.log_rejection(f"a token request from {member}", error.reason)
             else:
-                self._errands.failed("aggregation", error)
+                self._executor.report_fault("aggregation", error)
 
-        sign = functools.partial(self._work.sign_token, member, blinded)
-        self._errands.on_aggregator(sign, functools.partial(self._shells.mesh.send, member), failed)
+        sign = functools.partial(self._jobs.sign_token, member, blinded)
+        self._executor.run_on_aggregator(sign, functools.partial(self._services.mesh.send, member), on_error)
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()
 
 
 class SealedParticipantHandler:
     """The participant's side of a sealed round: obtains a token and submits the update. Runs on the event loop."""
 
     def __init__(
-        self, core: NodeCore, shells: Services, errands: Executor, outbound: EnvelopeSender, *, carry_out: CarryOut
+        self, core: NodeCore, services: Services, executor: Executor, sender: EnvelopeSender, *, dispatch: Dispatch
     ) -> None:
         self._core = core
-        self._shells = shells
-        self._work = shells.participant_work
-        self._errands = errands
-        self._outbound = outbound
-        self._carry_out = carry_out
-        self._asked: RequestToken | None = None
+        self._services = services
+        self._jobs = services.participant_jobs
+        self._executor = executor
+        self._sender = sender
+        self._dispatch = dispatch
+        self._token_request: RequestToken | None = None
 
-    def perform(self, action: RequestToken | Deliver) -> None:
+    def execute(self, action: RequestToken | SendUpdate) -> None:
         match action:
             case RequestToken():
-                self._asked = action
-                ask = functools.partial(self._work.ask_token, action.term, action.round, action.token_key)
-                self._errands.aside(ask, functools.partial(self._shells.mesh.send, action.leader), self._token_failed)
-            case Deliver():
+                self._token_request = action
+                request_token = functools.partial(
+                    self._jobs.build_token_request, action.term, action.round, action.token_key
+                )
+                self._executor.run_in_pool(
+                    request_token, functools.partial(self._services.mesh.send, action.leader), self._on_token_failed
+                )
+            case SendUpdate():
                 self._deliver(action)
             case _:
                 assert_never(action)
 
-    def take(self, peer: NodeName, message: TokenReply) -> None:
+    def on_token_reply(self, peer: NodeName, message: TokenReply) -> None:
         """Handle the leader's blind signature on this node's token."""
-        asked = self._asked
-        if peer != self._core.leader or asked is None or (asked.term, asked.round) != (message.term, message.round):
+        request = self._token_request
+        if (
+            peer != self._core.leader
+            or request is None
+            or (request.term, request.round) != (message.term, message.round)
+        ):
             return
 
-        def taken(_: None) -> None:
-            self._carry_out(self._core.participant.take(TokenReceived(asked.token_key), self._now()))
+        def on_done(_: None) -> None:
+            self._dispatch(self._core.participant.on_submitter_event(TokenReceived(request.token_key), self._now()))
 
-        take = functools.partial(self._work.take_token, asked.token_key, message.signature)
-        self._errands.aside(take, taken, self._token_failed)
+        unblind = functools.partial(self._jobs.finalize_token, request.token_key, message.signature)
+        self._executor.run_in_pool(unblind, on_done, self._on_token_failed)
 
-    def _token_failed(self, error: Exception) -> None:
+    def _on_token_failed(self, error: Exception) -> None:
         if isinstance(error, RemoteError):
-            self._errands.refused("the leader's token", error.reason)
+            self._executor.log_rejection("the leader's token", error.reason)
         else:
-            self._errands.failed("state", error)
+            self._executor.report_fault("state", error)
 
-    def _deliver(self, action: Deliver) -> None:
+    def _deliver(self, action: SendUpdate) -> None:
         """Encrypt and send the update. Without a leader key, do nothing: the core retries once one is announced."""
-        announcement = self._core.participant.announcement
+        announcement = self._core.participant.key_announcement
         if announcement is not None:
-            what = (action.update_id, announcement, action.token_key, action.encoding)
-            seal = functools.partial(self._work.seal_update, *what)
-            self._errands.aside(seal, functools.partial(self._update_sealed, action), self._not_sealed)
+            args = (action.update_id, announcement, action.token_key, action.encoding)
+            seal = functools.partial(self._jobs.seal_update, *args)
+            self._executor.run_in_pool(seal, functools.partial(self._on_update_sealed, action), self._on_seal_failed)
 
-    def _update_sealed(self, action: Deliver, sealed: EnvelopeMessage | Absent | None) -> None:
-        self._errands.mended("envelopes")
+    def _on_update_sealed(self, action: SendUpdate, sealed: EnvelopeMessage | Absent | None) -> None:
+        self._executor.clear_fault("envelopes")
         if isinstance(sealed, Absent):
-            lost = self._core.participant.update_lost(action.update_id, sealed.reason, self._now())
-            self._carry_out(lost)
+            lost = self._core.participant.on_update_lost(action.update_id, sealed.reason, self._now())
+            self._dispatch(lost)
         else:
-            self._outbound.send_update(action.within_s, sealed)
+            self._sender.send_update(action.max_delay_s, sealed)
 
-    def _not_sealed(self, error: Exception) -> None:
+    def _on_seal_failed(self, error: Exception) -> None:
         """Report a fault: the leader may use a key type that this node does not allow, or the base model is corrupt."""
-        self._errands.failed("envelopes", error)
-        opening = self._core.participant.opening
-        if opening is not None:
-            look_for(opening.base, self._core, self._shells)
+        self._executor.report_fault("envelopes", error)
+        current_round = self._core.participant.round_announcement
+        if current_round is not None:
+            check_model_lost(current_round.base, self._core, self._services)
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()

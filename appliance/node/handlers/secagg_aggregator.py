@@ -10,7 +10,7 @@ from appliance.exchange.secagg.jobs import InvalidSumError
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import CarryOut
+from appliance.node.handlers.base import Dispatch
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.node.services import Services
 from appliance.protocol.secagg_messages import (
@@ -31,123 +31,129 @@ class SecAggAggregatorHandler:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
-        member: SecAggParticipantHandler,
+        services: Services,
+        executor: Executor,
+        participant: SecAggParticipantHandler,
         *,
-        carry_out: CarryOut,
+        dispatch: Dispatch,
     ) -> None:
         """``participant``: this node's participant handler, which unmasks the sum as on every other node."""
         self._core = core
-        self._shells = shells
-        self._errands = errands
-        self._member = member
-        self._carry_out = carry_out
-        self._roster = b""
-        self._length = 0
-        self._arrived: dict[NodeName, memoryview] = {}
-        self._opening: SeedRecovery | None = None
-        self._secrets: dict[NodeName, bytes] = {}
-        self._locks: list[bytes] = []
+        self._services = services
+        self._executor = executor
+        self._participant = participant
+        self._dispatch = dispatch
+        self._cohort_id = b""
+        self._update_bytes = 0
+        self._masked_updates: dict[NodeName, memoryview] = {}
+        self._recovery: SeedRecovery | None = None
+        self._reply_secrets: dict[NodeName, bytes] = {}
+        self._seeds: list[bytes] = []
 
-    def take(self, peer: NodeName, message: MaskedUpdate) -> None:
+    def on_masked_update(self, peer: NodeName, message: MaskedUpdate) -> None:
         """Accept a cohort member's masked update. Raises RemoteError if it has the wrong length."""
-        roster, agenda = self._core.aggregator.roster, self._core.aggregator.agenda
-        if roster is None or agenda is None or message.roster != roster.id or peer not in roster.members:
+        cohort, plan = self._core.aggregator.cohort, self._core.aggregator.plan
+        if cohort is None or plan is None or message.roster != cohort.id or peer not in cohort.members:
             return  # for an earlier cohort; the member will receive the current one
-        if self._roster != roster.id:
+        if self._cohort_id != cohort.id:
             try:
-                self._length = self._shells.sums.length(agenda)
+                self._update_bytes = self._services.secagg_jobs.vector_bytes(plan)
             except ApplianceError:
                 return  # the base model is missing and is being fetched
-            self._roster = roster.id
-            self._arrived.clear()
-        if len(message.numbers) != self._length:
-            raise RemoteError(f"sum: the masked update has {len(message.numbers)} bytes instead of {self._length}")
-        self._arrived.setdefault(peer, message.numbers)
-        self._shells.mesh.send(peer, MaskedUpdateAck(roster.id))
-        self._carry_out(self._core.aggregator.take(MaskedUpdateReceived(peer, roster.id), self._now()))
+            self._cohort_id = cohort.id
+            self._masked_updates.clear()
+        if len(message.numbers) != self._update_bytes:
+            raise RemoteError(
+                f"sum: the masked update has {len(message.numbers)} bytes instead of {self._update_bytes}"
+            )
+        self._masked_updates.setdefault(peer, message.numbers)
+        self._services.mesh.send(peer, MaskedUpdateAck(cohort.id))
+        self._dispatch(self._core.aggregator.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._now()))
 
-    def told(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
+    def on_share_status(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
         """Handle a share holder's report on whether it has received its shares."""
-        of = message.term, message.round
-        self._carry_out(self._core.aggregator.take(ShareStatus(peer, message), self._now(), of=of))
+        term_and_round = message.term, message.round
+        self._dispatch(
+            self._core.aggregator.on_collector_event(ShareStatus(peer, message), self._now(), for_round=term_and_round)
+        )
 
-    def has(self, round_: Round) -> bool:
+    def handles_round(self, round_: Round) -> bool:
         """Return whether a round is the current one and uses secure aggregation."""
-        agenda = self._core.aggregator.agenda
-        return agenda is not None and agenda.round == round_ and agenda.is_summed
+        plan = self._core.aggregator.plan
+        return plan is not None and plan.round == round_ and plan.uses_secagg
 
-    def add_up(self, action: actions.Aggregate) -> None:
+    def sum_updates(self, action: actions.Aggregate) -> None:
         """Sum the masked updates, once all have arrived."""
-        arrived, self._arrived, self._roster = self._arrived, {}, b""
+        updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
         aggregator = self._core.aggregator
 
-        def added(digest: Digest) -> None:
-            self._carry_out(self._core.model_stored(digest, self._now()))
-            self._carry_out(aggregator.aggregated(action.term, action.round, AggregationResult(digest), self._now()))
+        def on_done(digest: Digest) -> None:
+            self._dispatch(self._core.on_model_stored(digest, self._now()))
+            self._dispatch(aggregator.on_aggregated(action.term, action.round, AggregationResult(digest), self._now()))
 
-        def failed(error: Exception) -> None:
-            self._errands.failed("aggregation", error)
-            self._carry_out(aggregator.aggregation_failed(action.term, action.round, str(error), self._now()))
+        def on_error(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
+            self._dispatch(aggregator.on_aggregation_failed(action.term, action.round, str(error), self._now()))
 
-        self._errands.on_aggregator(functools.partial(self._shells.sums.add, arrived), added, failed)
+        self._executor.run_on_aggregator(
+            functools.partial(self._services.secagg_jobs.sum_masked, updates), on_done, on_error
+        )
 
-    def unlocked(self, holder: NodeName, unlock: UnmaskShares) -> None:
+    def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
-        locked = self._core.studies.locked
-        if locked is None or unlock.roster != locked.roster or not self._core.is_leading:
+        masked_sum = self._core.studies.masked_sum
+        if masked_sum is None or message.roster != masked_sum.roster or not self._core.is_leading:
             return
-        opening = self._opening
-        if opening is None or opening.locked != locked:
-            privacy = self._core.studies.by_name[locked.study].study.privacy
-            threshold = privacy.threshold(locked.voters, self._core.aggregator.electorate.liars)
-            opening = self._opening = SeedRecovery(locked, threshold)
-            self._secrets.clear()
-            self._locks = []
-        self._secrets[holder] = unlock.reply_secret
-        if self._locks:
-            self._send_locks()
+        recovery = self._recovery
+        if recovery is None or recovery.masked_sum != masked_sum:
+            privacy = self._core.studies.by_name[masked_sum.study].study.privacy
+            threshold = privacy.threshold(masked_sum.voters, self._core.aggregator.membership.byzantine)
+            recovery = self._recovery = SeedRecovery(masked_sum, threshold)
+            self._reply_secrets.clear()
+            self._seeds = []
+        self._reply_secrets[holder] = message.reply_secret
+        if self._seeds:
+            self._send_seeds()
             return
-        if not unlock.shares:
+        if not message.shares:
             return  # the sender holds no shares and only wants the seeds
 
-        def taken(_: None) -> None:
-            found = opening.locks()
-            if found is not None and opening is self._opening and not self._locks:
-                self._locks = list(found)
-                for liar in sorted(opening.liars):
-                    self._errands.refused(f"a seed share from {liar}", "the share is invalid")
-                self._send_locks()
-                self._member.open(locked, self._locks)
+        def on_shares_added(_: None) -> None:
+            seeds = recovery.seeds()
+            if seeds is not None and recovery is self._recovery and not self._seeds:
+                self._seeds = list(seeds)
+                for faulty_holder in sorted(recovery.faulty_holders):
+                    self._executor.log_rejection(f"a seed share from {faulty_holder}", "the share is invalid")
+                self._send_seeds()
+                self._participant.unmask(masked_sum, self._seeds)
 
-        self._errands.on_aggregator(functools.partial(opening.take, holder, unlock), taken)
+        self._executor.run_on_aggregator(functools.partial(recovery.add_shares, holder, message), on_shares_added)
 
-    def _send_locks(self) -> None:
+    def _send_seeds(self) -> None:
         """Send the seeds to every node that has responded, so that each can unmask the sum itself."""
-        assert self._opening is not None  # noqa: S101 - the seeds came from it
-        locked, secrets = self._opening.locked, dict(self._secrets)
-        self._secrets.clear()
+        assert self._recovery is not None  # noqa: S101 - the seeds came from it
+        masked_sum, secrets = self._recovery.masked_sum, dict(self._reply_secrets)
+        self._reply_secrets.clear()
         for holder, secret in secrets.items():
             if holder != self._core.node:
-                content = seal_under_key(b"".join(self._locks), secret, term=self._core.term, round=locked.round)
-                self._shells.mesh.send(holder, SelfMaskSeeds(locked.roster, content))
+                content = seal_under_key(b"".join(self._seeds), secret, term=self._core.term, round=masked_sum.round)
+                self._services.mesh.send(holder, SelfMaskSeeds(masked_sum.roster, content))
 
     def advance(self) -> None:
         """Report the result of unmasking to the aggregator, if it is waiting for one."""
-        aggregator, locked = self._core.aggregator, self._core.studies.locked
-        if aggregator.phase is not AggregatorPhase.UNLOCKING or locked is None:
+        aggregator, masked_sum = self._core.aggregator, self._core.studies.masked_sum
+        if aggregator.phase is not AggregatorPhase.UNMASKING or masked_sum is None:
             return
-        if self._locks and self._opening is not None and self._opening.locked == locked:
-            self._member.open(locked, self._locks)  # the masked sum may have arrived only after the seeds
-        if self._member.opened is None or self._member.opened[0] != locked:
+        if self._seeds and self._recovery is not None and self._recovery.masked_sum == masked_sum:
+            self._participant.unmask(masked_sum, self._seeds)  # the masked sum may have arrived only after the seeds
+        if self._participant.last_result is None or self._participant.last_result[0] != masked_sum:
             return
-        opened, what = self._member.opened[1], (self._core.term, locked.round)
-        if isinstance(opened, InvalidSumError):
-            self._carry_out(aggregator.sum_spoilt(*what, str(opened), self._now()))
+        unmasked, term_and_round = self._participant.last_result[1], (self._core.term, masked_sum.round)
+        if isinstance(unmasked, InvalidSumError):
+            self._dispatch(aggregator.on_invalid_sum(*term_and_round, str(unmasked), self._now()))
         else:
-            made = AggregationResult(opened.digest, opened.judged, opened.samples)
-            self._carry_out(aggregator.aggregated(*what, made, self._now()))
+            result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
+            self._dispatch(aggregator.on_aggregated(*term_and_round, result, self._now()))
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()

@@ -14,12 +14,12 @@ from appliance.crypto.envelope.keys import round_key_id
 from appliance.crypto.envelope.seal import open_under_key
 from appliance.crypto.shamir import SECRET_BYTES
 from appliance.exchange.secagg.jobs import InvalidSumError, UnmaskedSum
-from appliance.exchange.secagg.masking import CHECK_BYTES, MaskAgreement, check_of
+from appliance.exchange.secagg.masking import COMMITMENT_BYTES, MaskAgreement, seed_commitment
 from appliance.exchange.secagg.participant import MaskedUpdateAccepted
 from appliance.exchange.secagg.share_store import CohortSecrets
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.base import CarryOut
+from appliance.node.handlers.base import Dispatch
 from appliance.node.services import Services
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.secagg_messages import (
@@ -35,11 +35,11 @@ from appliance.protocol.secagg_messages import (
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.timing import Backoff
 from appliance.storage.checksummed import Absent
-from appliance.validation.context import Unmasked
+from appliance.validation.context import UnmaskResult
 
-STUCK_AFTER = 2
+MAX_UNANSWERED_REQUESTS = 2
 """Unanswered requests to a cohort member, after which the leader is told that its share is missing."""
-SECRETS_HELD = 8
+MAX_REPLY_SECRETS = 8
 
 log = logging.getLogger(__name__)
 
@@ -50,243 +50,254 @@ class SecAggParticipantHandler:
     def __init__(
         self,
         core: NodeCore,
-        shells: Services,
-        errands: Executor,
+        services: Services,
+        executor: Executor,
         *,
-        carry_out: CarryOut,
-        opened_one: Callable[[], None],
+        dispatch: Dispatch,
+        on_unmasked: Callable[[], None],
     ) -> None:
         """``on_unmasked``: called after a sum is unmasked, so that the leader need not wait for its next tick."""
-        self._opened_one = opened_one
+        self._on_unmasked = on_unmasked
         self._core = core
-        self._shells = shells
-        self._work = shells.sums
-        self._errands = errands
-        self._carry_out = carry_out
+        self._services = services
+        self._jobs = services.secagg_jobs
+        self._executor = executor
+        self._dispatch = dispatch
         self._agreement: MaskAgreement | None = None
         self._cohort: Cohort | None = None
-        self._latest: tuple[Term, int] = 0, 0
-        self._early: dict[NodeName, AdvertiseKeys] = {}
-        self._ask = Backoff(first_s=1.0, most_s=10.0)
-        self._is_kept = False
-        self._masked: MaskedUpdate | None = None
-        self._hand_in = Backoff(first_s=3.0, most_s=30.0, transfer=core.transfer)
-        self._unlock = Backoff(first_s=1.0, most_s=10.0)
-        self._secrets: OrderedDict[bytes, bytes] = OrderedDict()
-        self._opening: bytes = b""
-        self._without_shares: bytes = b""
+        self._latest_attempt: tuple[Term, int] = 0, 0
+        self._early_keys: dict[NodeName, AdvertiseKeys] = {}
+        self._share_backoff = Backoff(initial_s=1.0, max_s=10.0)
+        self._persist_started = False
+        self._masked_update: MaskedUpdate | None = None
+        self._submit_backoff = Backoff(initial_s=3.0, max_s=30.0, transfer=core.transfer)
+        self._unmask_backoff = Backoff(initial_s=1.0, max_s=10.0)
+        self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
+        self._unmasking_id: bytes = b""
+        self._unverified_id: bytes = b""
         """The cohort id of a sum whose seeds this node should verify as a share holder, but has no shares for."""
-        self.opened: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
+        self.last_result: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
         """The latest masked sum that this node has unmasked, and the result."""
 
     # --- before the sum is committed ---------------------------------------------------------------------------------
 
-    def heard(self, roster: Cohort) -> None:
+    def on_cohort(self, cohort: Cohort) -> None:
         """Handle the leader's announcement of the cohort, which it repeats periodically."""
-        if (roster.leader, roster.term) != (self._core.leader, self._core.term):
+        if (cohort.leader, cohort.term) != (self._core.leader, self._core.term):
             return
-        if self._cohort == roster:
+        if self._cohort == cohort:
             return
-        problem = self._core.problem_with(roster)
-        if problem is None and (roster.term, roster.attempt) <= self._latest:
+        problem = self._core.validate_cohort(cohort)
+        if problem is None and (cohort.term, cohort.attempt) <= self._latest_attempt:
             problem = "a newer cohort was already announced"
         if problem is not None:
             if problem:
-                self._errands.refused("the leader's cohort", problem)
+                self._executor.log_rejection("the leader's cohort", problem)
             return
-        self._cohort, self._latest = roster, (roster.term, roster.attempt)
-        if self._core.node not in roster.holders:
-            self._agreement = self._masked = None
+        self._cohort, self._latest_attempt = cohort, (cohort.term, cohort.attempt)
+        if self._core.node not in cohort.holders:
+            self._agreement = self._masked_update = None
             return
-        found = self._core.studies.by_name[roster.study]
-        liars = self._core.aggregator.electorate.liars
-        threshold = found.study.privacy.threshold(len(roster.voters), liars)
-        self._agreement = MaskAgreement(self._core.node, roster, threshold, self._shells.random)
-        self._masked, self._is_kept = None, False
-        for retry in (self._ask, self._hand_in):
-            retry.reset()
-        early, self._early = self._early, {}
-        for peer, key in early.items():
+        state = self._core.studies.by_name[cohort.study]
+        max_faulty = self._core.aggregator.membership.byzantine
+        threshold = state.study.privacy.threshold(len(cohort.voters), max_faulty)
+        self._agreement = MaskAgreement(self._core.node, cohort, threshold, self._services.random)
+        self._masked_update, self._persist_started = None, False
+        for backoff in (self._share_backoff, self._submit_backoff):
+            backoff.reset()
+        early_keys, self._early_keys = self._early_keys, {}
+        for peer, key in early_keys.items():
             with contextlib.suppress(RemoteError):  # for example, the key was for another cohort
-                self.take(peer, key)
+                self.on_message(peer, key)
         self.advance()
 
-    def take(self, peer: NodeName, message: AdvertiseKeys | SeedShare | MaskedUpdateAck | SelfMaskSeeds) -> None:
+    def on_message(self, peer: NodeName, message: AdvertiseKeys | SeedShare | MaskedUpdateAck | SelfMaskSeeds) -> None:
         """Handle a peer's secure aggregation message. Raises RemoteError if it is invalid."""
         agreement = self._agreement
         if isinstance(message, SelfMaskSeeds):
-            self._take_locks(peer, message)
-        elif agreement is None or message.roster != agreement.id:
+            self._on_seeds(peer, message)
+        elif agreement is None or message.roster != agreement.cohort_id:
             if isinstance(message, AdvertiseKeys):  # the peer received the cohort before this node did
-                self._early[peer] = message
+                self._early_keys[peer] = message
         elif isinstance(message, AdvertiseKeys):
-            if peer not in agreement.roster.holders:
+            if peer not in agreement.cohort.holders:
                 raise RemoteError("sum: the sender is not a share holder of this cohort")
-            if (answer := agreement.answer(peer, message)) is not None:
-                self._shells.mesh.send(peer, answer)
+            if (reply := agreement.handle_keys(peer, message)) is not None:
+                self._services.mesh.send(peer, reply)
         elif isinstance(message, SeedShare):
-            self._take_share(agreement, peer, message)
+            self._on_share(agreement, peer, message)
         elif peer == self._core.leader:
-            self._masked = None
-            announcement = self._core.participant.announcement
+            self._masked_update = None
+            announcement = self._core.participant.key_announcement
             if announcement is not None:
-                masked = MaskedUpdateAccepted(agreement.roster.round, announcement.key_id)
-                self._carry_out(self._core.participant.take(masked, self._now()))
+                event = MaskedUpdateAccepted(agreement.cohort.round, announcement.key_id)
+                self._dispatch(self._core.participant.on_submitter_event(event, self._now()))
         self.advance()
 
-    def _take_share(self, agreement: MaskAgreement, peer: NodeName, share: SeedShare) -> None:
+    def _on_share(self, agreement: MaskAgreement, peer: NodeName, share: SeedShare) -> None:
         try:
-            agreement.take(peer, share)
+            agreement.handle_share(peer, share)
         except RemoteError as error:
-            self._tell_stuck(agreement, (peer,))
-            self._errands.refused(f"the seed share that {peer} sent to {self._core.node}", error.reason)
+            self._report_missing_shares(agreement, (peer,))
+            self._executor.log_rejection(f"the seed share that {peer} sent to {self._core.node}", error.reason)
 
     def advance(self) -> None:
         """Take the next protocol step, or retry one that is due. Also called on every tick."""
         now = self._now()
-        if (locked := self._core.studies.locked) is not None:
-            self._agreement = self._masked = None
-            self._help_to_open(locked, now)
+        if (masked_sum := self._core.studies.masked_sum) is not None:
+            self._agreement = self._masked_update = None
+            self._send_unmask_shares(masked_sum, now)
             return
         agreement = self._agreement
         if agreement is None:
             return
-        roster = agreement.roster
-        if roster.round != self._core.studies.next_round or roster.term != self._core.term:
-            self._agreement = self._masked = None
+        cohort = agreement.cohort
+        if cohort.round != self._core.studies.next_round or cohort.term != self._core.term:
+            self._agreement = self._masked_update = None
         elif not agreement.is_ready:
-            if self._ask.due(now):
-                self._ask.schedule(now)
-                self._ask_members(agreement)
-        elif not self._is_kept:
-            self._keep(agreement)
-        elif self._hand_in.due(now):
-            self._hand_in.schedule(now)
-            if self._masked is not None:
-                self._shells.mesh.send(roster.leader, self._masked)
-            elif not agreement.lock:
-                self._shells.mesh.send(roster.leader, SharesStored(roster.term, roster.round, agreement.id))
+            if self._share_backoff.is_due(now):
+                self._share_backoff.record_attempt(now)
+                self._request_shares(agreement)
+        elif not self._persist_started:
+            self._persist_secrets(agreement)
+        elif self._submit_backoff.is_due(now):
+            self._submit_backoff.record_attempt(now)
+            if self._masked_update is not None:
+                self._services.mesh.send(cohort.leader, self._masked_update)
+            elif not agreement.seed:
+                self._services.mesh.send(cohort.leader, SharesStored(cohort.term, cohort.round, agreement.cohort_id))
 
-    def _ask_members(self, agreement: MaskAgreement) -> None:
+    def _request_shares(self, agreement: MaskAgreement) -> None:
         for member in agreement.missing:
-            self._shells.mesh.send(member, agreement.key)
-        if self._ask.tries > STUCK_AFTER and agreement.missing:
-            self._tell_stuck(agreement, agreement.missing)
+            self._services.mesh.send(member, agreement.advertisement)
+        if self._share_backoff.attempts > MAX_UNANSWERED_REQUESTS and agreement.missing:
+            self._report_missing_shares(agreement, agreement.missing)
 
-    def _tell_stuck(self, agreement: MaskAgreement, missing: tuple[NodeName, ...]) -> None:
-        roster = agreement.roster
-        self._shells.mesh.send(roster.leader, SharesMissing(roster.term, roster.round, agreement.id, missing))
+    def _report_missing_shares(self, agreement: MaskAgreement, missing: tuple[NodeName, ...]) -> None:
+        cohort = agreement.cohort
+        self._services.mesh.send(cohort.leader, SharesMissing(cohort.term, cohort.round, agreement.cohort_id, missing))
 
-    def _keep(self, agreement: MaskAgreement) -> None:
+    def _persist_secrets(self, agreement: MaskAgreement) -> None:
         """Persist the seed and shares needed for unmasking, before sending anything that could enter the sum."""
-        self._is_kept = True
-        self._hand_in.put_off(Monotonic(float("inf")))
-        roster = agreement.roster
-        held = CohortSecrets(
-            agreement.id, roster.round, agreement.lock, tuple(agreement.held[member] for member in roster.members)
+        self._persist_started = True
+        self._submit_backoff.postpone(Monotonic(float("inf")))
+        cohort = agreement.cohort
+        secrets = CohortSecrets(
+            agreement.cohort_id,
+            cohort.round,
+            agreement.seed,
+            tuple(agreement.shares[member] for member in cohort.members),
         )
 
-        def kept(_: None) -> None:
-            agenda = self._agenda(roster.study)
-            if agreement is not self._agreement or agenda is None:
+        def on_persisted(_: None) -> None:
+            plan = self._plan_for(cohort.study)
+            if agreement is not self._agreement or plan is None:
                 return
-            if agreement.lock:
-                mask = functools.partial(self._work.mask, agreement, agenda)
+            if agreement.seed:
+                mask = functools.partial(self._jobs.mask, agreement, plan)
                 # A failure appears in this node's status, and the leader continues without this node.
-                failed = functools.partial(self._errands.failed, "aggregation")
-                self._errands.aside(mask, functools.partial(self._is_masked, agreement), failed)
+                on_error = functools.partial(self._executor.report_fault, "aggregation")
+                self._executor.run_in_pool(mask, functools.partial(self._on_masked, agreement), on_error)
             else:
-                self._go_on()
+                self._start_submitting()
 
-        self._errands.aside(functools.partial(self._shells.locks.keep, held), kept)
+        self._executor.run_in_pool(functools.partial(self._services.share_store.save, secrets), on_persisted)
 
-    def _is_masked(self, agreement: MaskAgreement, numbers: memoryview | Absent) -> None:
-        kept = self._core.participant.kept
-        if isinstance(numbers, Absent):
-            if kept is not None:
-                self._carry_out(self._core.participant.update_lost(kept.update_id, numbers.reason, self._now()))
+    def _on_masked(self, agreement: MaskAgreement, masked_values: memoryview | Absent) -> None:
+        update = self._core.participant.pending_update
+        if isinstance(masked_values, Absent):
+            if update is not None:
+                self._dispatch(
+                    self._core.participant.on_update_lost(update.update_id, masked_values.reason, self._now())
+                )
         elif agreement is self._agreement:
-            self._masked = MaskedUpdate(agreement.id, numbers)
-            self._go_on()
+            self._masked_update = MaskedUpdate(agreement.cohort_id, masked_values)
+            self._start_submitting()
 
-    def _go_on(self) -> None:
-        self._hand_in.reset()
+    def _start_submitting(self) -> None:
+        self._submit_backoff.reset()
         self.advance()
 
     # --- after the sum is committed ----------------------------------------------------------------------------------
 
-    def _help_to_open(self, locked: MaskedSum, now: Monotonic) -> None:
+    def _send_unmask_shares(self, masked_sum: MaskedSum, now: Monotonic) -> None:
         """Send this node's shares to the leader, even after unmasking locally: a new leader may need them again."""
-        announcement = self._core.participant.announcement
-        if announcement is None or not self._unlock.takes((locked.roster, announcement.key_id), now):
+        announcement = self._core.participant.key_announcement
+        if announcement is None or not self._unmask_backoff.try_attempt((masked_sum.roster, announcement.key_id), now):
             return
-        secret = self._shells.random(SECRET_BYTES)
-        self._secrets[round_key_id(secret)] = secret
-        if len(self._secrets) > SECRETS_HELD:
-            self._secrets.popitem(last=False)
+        secret = self._services.random(SECRET_BYTES)
+        self._reply_secrets[round_key_id(secret)] = secret
+        if len(self._reply_secrets) > MAX_REPLY_SECRETS:
+            self._reply_secrets.popitem(last=False)
 
         def seal() -> EnvelopeMessage:
-            held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
+            secrets = self._services.share_store.release_for_unmasking(
+                masked_sum.round, masked_sum.roster, masked_sum.base
+            )
             # A node without shares still needs the seeds, because it signs only a model that it has computed.
-            held = held or CohortSecrets(locked.roster, locked.round, b"", ())
-            return self._work.seal_unlock(held, secret, announcement)
+            secrets = secrets or CohortSecrets(masked_sum.roster, masked_sum.round, b"", ())
+            return self._jobs.seal_unmask_shares(secrets, secret, announcement)
 
-        def sealed(envelope: EnvelopeMessage) -> None:
+        def on_sealed(envelope: EnvelopeMessage) -> None:
             if self._core.leader is not None:
-                self._shells.mesh.send(self._core.leader, envelope)
+                self._services.mesh.send(self._core.leader, envelope)
 
-        self._errands.aside(seal, sealed)
+        self._executor.run_in_pool(seal, on_sealed)
 
-    def _take_locks(self, peer: NodeName, message: SelfMaskSeeds) -> None:
+    def _on_seeds(self, peer: NodeName, message: SelfMaskSeeds) -> None:
         """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
-        locked = self._core.studies.locked
-        if peer != self._core.leader or locked is None or message.roster != locked.roster:
+        masked_sum = self._core.studies.masked_sum
+        if peer != self._core.leader or masked_sum is None or message.roster != masked_sum.roster:
             return
-        secret = self._secrets.get(parse_header(message.sealed).key_id)
+        secret = self._reply_secrets.get(parse_header(message.sealed).key_id)
         if secret is None:
             return
         content = open_under_key(message.sealed, secret)
-        if len(content) != SECRET_BYTES * len(locked.members):
+        if len(content) != SECRET_BYTES * len(masked_sum.members):
             raise RemoteError("sum: the number of self-mask seeds does not match the cohort size")
-        self.open(locked, [content[at : at + SECRET_BYTES] for at in range(0, len(content), SECRET_BYTES)])
+        self.unmask(
+            masked_sum, [content[offset : offset + SECRET_BYTES] for offset in range(0, len(content), SECRET_BYTES)]
+        )
 
-    def open(self, locked: MaskedSum, locks: Sequence[bytes]) -> None:
+    def unmask(self, masked_sum: MaskedSum, seeds: Sequence[bytes]) -> None:
         """Verify the seeds, unmask the committed sum, and compute the round's result."""
-        agenda = self._agenda(locked.study)
-        if self._opening == locked.roster or self._has_opened(locked) or agenda is None:
+        plan = self._plan_for(masked_sum.study)
+        if self._unmasking_id == masked_sum.roster or self._has_unmasked(masked_sum) or plan is None:
             return
-        if locked.digest not in self._core.stored or agenda.base not in self._core.stored:
+        if masked_sum.digest not in self._core.stored or plan.base not in self._core.stored:
             return  # both are being fetched, or this node will fetch the resulting model instead
-        self._opening = locked.roster
+        self._unmasking_id = masked_sum.roster
 
-        def check_and_open() -> UnmaskedSum:
-            held = self._shells.locks.claim(locked.round, locked.roster, locked.base)
-            if held is None and self._core.node in locked.holders:
-                self._without_shares = locked.roster
-            for lock, share in zip(locks, () if held is None else held.shares, strict=False):
-                if check_of(lock) != share[:CHECK_BYTES]:
+        def verify_and_unmask() -> UnmaskedSum:
+            secrets = self._services.share_store.release_for_unmasking(
+                masked_sum.round, masked_sum.roster, masked_sum.base
+            )
+            if secrets is None and self._core.node in masked_sum.holders:
+                self._unverified_id = masked_sum.roster
+            for seed, share in zip(seeds, () if secrets is None else secrets.shares, strict=False):
+                if seed_commitment(seed) != share[:COMMITMENT_BYTES]:
                     raise RemoteError("sum: a self-mask seed does not match the share that its owner sent")
-            return self._work.open(locked, list(locks), agenda)
+            return self._jobs.unmask(masked_sum, list(seeds), plan)
 
-        def done(opened: UnmaskedSum) -> None:
-            self._opening = b""
-            self.opened = locked, opened
-            self._carry_out(self._core.participant.calculated(opened.digest, self._now()))
-            self._carry_out(self._core.model_stored(opened.digest, self._now()))
-            self._opened_one()
+        def on_done(result: UnmaskedSum) -> None:
+            self._unmasking_id = b""
+            self.last_result = masked_sum, result
+            self._dispatch(self._core.participant.on_sum_unmasked(result.digest, self._now()))
+            self._dispatch(self._core.on_model_stored(result.digest, self._now()))
+            self._on_unmasked()
 
-        def failed(error: Exception) -> None:
-            self._opening = b""
+        def on_error(error: Exception) -> None:
+            self._unmasking_id = b""
             if isinstance(error, InvalidSumError):
-                self.opened = locked, error
-                log.error("round %d: the sum of the updates is invalid: %s", locked.round, error)
-                self._opened_one()
+                self.last_result = masked_sum, error
+                log.error("round %d: the sum of the updates is invalid: %s", masked_sum.round, error)
+                self._on_unmasked()
             elif isinstance(error, RemoteError):
-                self._errands.refused("the leader's self-mask seeds", error.reason)
+                self._executor.log_rejection("the leader's self-mask seeds", error.reason)
             else:
-                self._errands.failed("aggregation", error)
+                self._executor.report_fault("aggregation", error)
 
-        self._errands.aside(check_and_open, done, failed)
+        self._executor.run_in_pool(verify_and_unmask, on_done, on_error)
 
     @property
     def verified_cohort(self) -> Cohort | None:
@@ -297,21 +308,21 @@ class SecAggParticipantHandler:
         return cohort if agreement is not None and agreement.is_ready else None
 
     @property
-    def unmasked(self) -> Unmasked | None:
+    def unmasked(self) -> UnmaskResult | None:
         """The value of ``Observations.unmasked``."""
-        if self.opened is None or self.opened[0].roster == self._without_shares:
+        if self.last_result is None or self.last_result[0].roster == self._unverified_id:
             return None
-        locked, result = self.opened
+        masked_sum, result = self.last_result
         if isinstance(result, InvalidSumError):
-            return Unmasked(locked.roster, None)
-        return Unmasked(locked.roster, result.digest, result.samples, result.judged)
+            return UnmaskResult(masked_sum.roster, None)
+        return UnmaskResult(masked_sum.roster, result.digest, result.samples, result.metrics)
 
-    def _has_opened(self, locked: MaskedSum) -> bool:
-        return self.opened is not None and self.opened[0].roster == locked.roster
+    def _has_unmasked(self, masked_sum: MaskedSum) -> bool:
+        return self.last_result is not None and self.last_result[0].roster == masked_sum.roster
 
-    def _agenda(self, study: str) -> RoundPlan | None:
-        found = self._core.studies.by_name.get(study)
-        return None if found is None else self._core.studies.agenda(found)
+    def _plan_for(self, study: str) -> RoundPlan | None:
+        state = self._core.studies.by_name.get(study)
+        return None if state is None else self._core.studies.build_plan(state)
 
     def _now(self) -> Monotonic:
-        return self._shells.clock()
+        return self._services.clock()

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 import msgspec
 from msgspec import Struct
 
-from appliance.common.absence import listed
+from appliance.common.absence import format_names
 from appliance.common.ids import NodeName, Term
 from appliance.operator.views import EventView
 from appliance.rounds.studies import StudyState
@@ -25,24 +25,24 @@ class History:
         """Record an event. ``at``: the wall-clock time on the machine that reported it."""
         self._events.append(EventView(at, text))
 
-    def members(self, present: Collection[NodeName], at: float) -> None:
+    def record_members(self, members: Collection[NodeName], at: float) -> None:
         """Record the nodes that joined or left since the previous call."""
-        before, self._members = self._members, frozenset(present)
-        came, went = self._members - before, before - self._members
-        if before and came:
-            self.add(at, f"{listed(came)} joined the cluster")
-        if went:
-            self.add(at, f"{listed(went)} left the cluster")
+        previous, self._members = self._members, frozenset(members)
+        joined, left = self._members - previous, previous - self._members
+        if previous and joined:
+            self.add(at, f"{format_names(joined)} joined the cluster")
+        if left:
+            self.add(at, f"{format_names(left)} left the cluster")
 
     def events(self, studies: Iterable[StudyState]) -> list[EventView]:
         """Return the recorded events merged with those derived from the studies, oldest first."""
-        found = {*self._events, *(event for study in studies for event in _of_study(study))}
-        return sorted(found, key=lambda event: event.at)[-MAX_EVENTS:]
+        events = {*self._events, *(event for study in studies for event in _study_events(study))}
+        return sorted(events, key=lambda event: event.at)[-MAX_EVENTS:]
 
 
-def _of_study(study: StudyState) -> Iterator[EventView]:
+def _study_events(study: StudyState) -> Iterator[EventView]:
     name = study.study.name
-    yield EventView(study.at, f"{study.by} starts the study {name}")
+    yield EventView(study.started_at, f"{study.started_by} starts the study {name}")
     for model in study.lineage.models:
         if model.rolled_back_to is not None:
             text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
@@ -52,7 +52,7 @@ def _of_study(study: StudyState) -> Iterator[EventView]:
 MAX_ELECTIONS = 1000
 
 
-class Election(Struct, frozen=True, rename={"before": "from", "after": "to"}):
+class RoleChange(Struct, frozen=True, rename={"before": "from", "after": "to"}):
     """One change of a node's role.
 
     Attributes:
@@ -67,7 +67,7 @@ class Election(Struct, frozen=True, rename={"before": "from", "after": "to"}):
     after: str
 
 
-class Elections:
+class ElectionHistory:
     """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (paper: Table II).
 
     Its own changes are observed directly. Those of other nodes are inferred from changes of the leader.
@@ -77,18 +77,18 @@ class Elections:
         self._node = node
         self._role = "follower"
         self._leader: NodeName | None = None
-        self._changes: deque[Election] = deque(maxlen=MAX_ELECTIONS)
+        self._changes: deque[RoleChange] = deque(maxlen=MAX_ELECTIONS)
 
     def observe(self, role: str, term: Term, leader: NodeName | None, at: float) -> None:
         """Record this node's role and the known leader at wall-clock time ``at``."""
         if role != self._role:
-            self._changes.append(Election(at, term, self._node, self._role, role))
+            self._changes.append(RoleChange(at, term, self._node, self._role, role))
             self._role = role
         if leader is not None and leader != self._leader:
             if self._leader is not None and self._leader != self._node:
-                self._changes.append(Election(at, term, self._leader, "leader", "unknown"))
+                self._changes.append(RoleChange(at, term, self._leader, "leader", "unknown"))
             if leader != self._node:
-                self._changes.append(Election(at, term, leader, "unknown", "leader"))
+                self._changes.append(RoleChange(at, term, leader, "unknown", "leader"))
             self._leader = leader
 
     def encode(self) -> bytes:

@@ -4,19 +4,19 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from appliance.common.absence import roll_call
+from appliance.common.absence import format_participation
 from appliance.common.ids import Monotonic, NodeName, StudyName, Term
-from appliance.node.monitoring.status import Who
-from appliance.operator.diagnostics import UNDATED
+from appliance.node.monitoring.status import Component
+from appliance.operator.diagnostics import EXPIRY_KINDS
 from appliance.operator.views import ProblemView, Status
 from appliance.rounds.actions import WaitReason
-from appliance.rounds.aggregator import ASKED_FOR
+from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.lineage import Lineage
 
-SAID_AFTER_S = 10.0
+PROBLEM_LOG_DELAY_S = 10.0
 """Shorter problems are not logged: a restarted node is back within this time."""
 
-_SAID_ELSEWHERE = frozenset({*UNDATED, "site-stopped"})
+_LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped"})
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class LogLine(NamedTuple):
 
     level: int
     text: str
-    more: str
+    details: str
     node: NodeName | None
 
 
@@ -36,80 +36,82 @@ class ProblemLogger:
     """Logs each persistent problem of ``status`` once, with its remedy, and again when it is resolved."""
 
     def __init__(self) -> None:
-        self._said: dict[_Key, str] = {}
+        self._logged: dict[_Key, str] = {}
 
     def lines(self, status: Status) -> Iterator[LogLine]:
         """Yield the messages that are due."""
-        present: set[_Key] = set()
+        active: set[_Key] = set()
         for problem in status.problems:
             key = problem.key
-            present.add(key)
-            lasts = problem.since_s is not None and problem.since_s >= SAID_AFTER_S
-            if lasts and key not in self._said and not _is_said_elsewhere(problem, status.node):
-                self._said[key] = problem.what
+            active.add(key)
+            is_persistent = problem.since_s is not None and problem.since_s >= PROBLEM_LOG_DELAY_S
+            if is_persistent and key not in self._logged and not _is_logged_elsewhere(problem, status.node):
+                self._logged[key] = problem.what
                 yield LogLine(logging.WARNING, problem.what, f" {problem.todo}", problem.node)
-        for key in self._said.keys() - present:
-            yield LogLine(logging.INFO, f"Resolved: {self._said.pop(key)}", "", key[1])
+        for key in self._logged.keys() - active:
+            yield LogLine(logging.INFO, f"Resolved: {self._logged.pop(key)}", "", key[1])
 
 
-def _is_said_elsewhere(problem: ProblemView, me: NodeName) -> bool:
+def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:
     """Return whether a problem is already logged, in full detail, where it is detected, as local faults are."""
-    is_own_absence = problem.node == me and problem.kind.startswith("site-")
-    return problem.kind in _SAID_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
+    is_own_absence = problem.node == local_node and problem.kind.startswith("site-")
+    return problem.kind in _LOGGED_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
 
 
-def say_committed(lineage: Lineage) -> None:
+def log_committed_round(lineage: Lineage) -> None:
     """Log the latest committed round in one line. On a healthy cluster, nothing else is logged about a round."""
     head = lineage.head
     if head is None:
         return
-    where = {"round": head.round}
+    fields = {"round": head.round}
     if head.rolled_back_to is not None:
         text = f"round {head.round}: version {head.version} is a rollback to version {head.rolled_back_to}"
-        if head.because == ASKED_FOR:
-            log.info("%s: %s", text, head.because, extra=where)
+        if head.because == OPERATOR_ROLLBACK_REASON:
+            log.info("%s: %s", text, head.because, extra=fields)
         else:
-            todo = "check what has changed at the sites: data, learning rate or membership"
+            remedy = "check what has changed at the sites: data, learning rate or membership"
             if head.rolled_back_to == head.version - 1:  # the round's updates are lost
-                todo = "training continues with the next round"
-            log.warning("%s: %s; %s", text, head.because, todo, extra=where)
+                remedy = "training continues with the next round"
+            log.warning("%s: %s; %s", text, head.because, remedy, extra=fields)
         return
     parts = [f"version {head.version} by {head.leader}"]
     if head.version:
-        parts.append(f"{roll_call(head.members, head.updates, head.absent)}, {head.duration_s:.1f} s")
+        parts.append(f"{format_participation(head.members, head.updates, head.absent)}, {head.duration_s:.1f} s")
     if head.judged is not None:
         parts.append(f"version {head.version - 1} has {head.judged}")
-    log.info("round %d: %s", head.round, "; ".join(parts), extra=where)
+    log.info("round %d: %s", head.round, "; ".join(parts), extra=fields)
 
 
-FIRST_S = 5.0
+SLOW_WAIT_MARGIN_S = 5.0
 """A wait is first logged when it exceeds its usual duration by this much."""
-MOST_S = 600.0
+MAX_LOG_INTERVAL_S = 600.0
 
 
 class SlowWaitLogger:
     """Logs unusually long waits, at exponentially growing intervals."""
 
     def __init__(self) -> None:
-        self._due: dict[tuple[Who, Monotonic], float] = {}
+        self._due: dict[tuple[Component, Monotonic], float] = {}
 
-    def lines(self, waits: Iterable[tuple[Who, WaitReason]], usual_s: Mapping[Who, float], now: Monotonic) -> list[str]:
+    def lines(
+        self, waits: Iterable[tuple[Component, WaitReason]], usual_s: Mapping[Component, float], now: Monotonic
+    ) -> list[str]:
         """Return the messages that are due. ``usual_s``: the duration of each component's wait on a healthy cluster."""
         lines = []
         due_by_wait = {}
-        for who, wait in waits:
-            lasted = now - wait.since
-            due = self._due.get((who, wait.since), usual_s[who] + FIRST_S)
-            if lasted >= due:
-                bound = "" if wait.until is None else f", {max(0.0, wait.until - now):.0f} s left"
-                lines.append(f"{who}: {wait.reason} (for {lasted:.0f} s{bound})")
-                due = min(2 * lasted, lasted + MOST_S)
-            due_by_wait[who, wait.since] = due
+        for component, wait in waits:
+            elapsed = now - wait.since
+            due = self._due.get((component, wait.since), usual_s[component] + SLOW_WAIT_MARGIN_S)
+            if elapsed >= due:
+                remaining = "" if wait.until is None else f", {max(0.0, wait.until - now):.0f} s left"
+                lines.append(f"{component}: {wait.reason} (for {elapsed:.0f} s{remaining})")
+                due = min(2 * elapsed, elapsed + MAX_LOG_INTERVAL_S)
+            due_by_wait[component, wait.since] = due
         self._due = due_by_wait
         return lines
 
 
-HEARD_WITHIN_S = 1.0
+PERIOD_TOLERANCE_S = 1.0
 """A follower learns of a new leader up to this much later, and so measures a shorter period."""
 
 
@@ -122,17 +124,17 @@ class LeaderChangeLogger:
 
     def __init__(self, period_s: float) -> None:
         self._period_s = period_s
-        self._former: NodeName | None = None
+        self._previous_leader: NodeName | None = None
         self._since = Monotonic(0.0)
 
     def line(self, term: Term, leader: NodeName, now: Monotonic) -> str:
         """Return a line such as "node2's period ended: node3 leads term 6"."""
-        former, led_s = self._former, now - self._since
-        self._former, self._since = leader, now
+        previous, led_s = self._previous_leader, now - self._since
+        self._previous_leader, self._since = leader, now
         text = f"{leader} leads term {term}"
-        if former is None:
+        if previous is None:
             return text
-        if former == leader:
+        if previous == leader:
             return f"{text} too"
-        is_over = led_s >= self._period_s - HEARD_WITHIN_S
-        return f"{former}'s period ended: {text}" if is_over else f"{text}, after {former}"
+        period_ended = led_s >= self._period_s - PERIOD_TOLERANCE_S
+        return f"{previous}'s period ended: {text}" if period_ended else f"{text}, after {previous}"

@@ -7,27 +7,27 @@ from types import MappingProxyType
 from typing import Literal
 
 from appliance import __version__
-from appliance.common.absence import AWAY, REASONS, REFUSED, Absence, listed
+from appliance.common.absence import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUSED_TEXT, Absence, format_names
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.node.core import NodeCore
 from appliance.operator.cluster_health import QuorumCount
-from appliance.operator.diagnostics import advised
-from appliance.operator.formatting import SECONDS_A_DAY
-from appliance.operator.host_diagnostics import is_low
+from appliance.operator.diagnostics import diagnose
+from appliance.operator.formatting import SECONDS_PER_DAY
+from appliance.operator.host_diagnostics import is_disk_low
 from appliance.operator.views import (
     CertificateView,
     DiskView,
-    HereView,
-    JudgedView,
+    EvaluationView,
     LineageEntry,
+    LocalEvaluationView,
     ModelView,
     NetworkView,
     NodeView,
     SiteView,
     Status,
-    StudyStanding,
+    StudyPhase,
     StudyView,
     UpdateView,
     WaitingView,
@@ -40,12 +40,12 @@ from appliance.rounds.participant_state import ParticipantPhase
 from appliance.rounds.studies import StudyState
 from appliance.storage.evaluations import LocalEvaluation
 
-_ROUNDS_COMPARED = 3
+_RECENT_ROUNDS = 3
 
-Who = Literal["node", "participant", "aggregator"]
+Component = Literal["node", "participant", "aggregator"]
 
 
-class PeerWatch:
+class PeerLiveness:
     """Tracks whether each peer is up or down, and since when, as seen from this node."""
 
     def __init__(self, peers: tuple[NodeName, ...], now: Monotonic) -> None:
@@ -69,13 +69,13 @@ class PeerWatch:
         Untracked peers are ignored: consensus still hears briefly from a node that is being removed.
         """
         live &= self._since.keys()
-        came, went = live - self._live, self._live - live
-        for peer in came | went:
+        came_up, went_down = live - self._live, self._live - live
+        for peer in came_up | went_down:
             self._since[peer] = now
         self._live = live
-        return came, went
+        return came_up, went_down
 
-    def down_text(self, now: Monotonic) -> str:
+    def describe_down(self, now: Monotonic) -> str:
         """Return a text such as "node3 and node4 down for 40 s", or "" if all peers are up."""
         down = [peer for peer in sorted(self._since) if peer not in self._live]
         if not down:
@@ -88,61 +88,61 @@ class PeerWatch:
         return {peer: "up" if peer in self._live else "down" for peer in sorted(self._since)}
 
 
-def waits(core: NodeCore, peers: PeerWatch, now: Monotonic) -> list[tuple[Who, WaitReason]]:
+def current_waits(core: NodeCore, peers: PeerLiveness, now: Monotonic) -> list[tuple[Component, WaitReason]]:
     """Return everything that this node is waiting for, each with the component that waits."""
-    down = peers.down_text(now)
-    found: list[tuple[Who, WaitReason]] = []
+    down = peers.describe_down(now)
+    result: list[tuple[Component, WaitReason]] = []
     if not core.is_member:
-        how = f": p2pfl-node member add {core.node} --host HOST, on any other node" if core.joins else ""
-        found.append(("node", WaitReason(f"{_outside(core)}{how}", core.member_since, None)))
+        hint = f": p2pfl-node member add {core.node} --host HOST, on any other node" if core.is_joining else ""
+        result.append(("node", WaitReason(f"{_non_member_text(core)}{hint}", core.member_since, None)))
     elif core.leader is None:
-        votes = QuorumCount.of(
-            core.aggregator.electorate.members, {core.node, *peers.live}, core.aggregator.electorate.liars
+        votes = QuorumCount.from_voters(
+            core.aggregator.membership.members, {core.node, *peers.live}, core.aggregator.membership.byzantine
         )
         reason = f"waiting for a leader: {votes.up} of {votes.members} nodes up, {votes.needed} needed"
-        found.append(("node", WaitReason(_with(reason, down), core.leader_since, None)))
+        result.append(("node", WaitReason(_join_text(reason, down), core.leader_since, None)))
     if core.is_leading and core.aggregator.phase is not AggregatorPhase.AGGREGATING:
-        wait = core.aggregator.waiting
+        wait = core.aggregator.wait_reason
         missing = down if core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING) else ""
-        found.append(("aggregator", WaitReason(_with(wait.reason, missing), wait.since, wait.until)))
-    found.append(("participant", core.participant.waiting))
-    return found
+        result.append(("aggregator", WaitReason(_join_text(wait.reason, missing), wait.since, wait.until)))
+    result.append(("participant", core.participant.wait_reason))
+    return result
 
 
-def usual_waits_s(core: NodeCore) -> dict[Who, float]:
+def usual_waits_s(core: NodeCore) -> dict[Component, float]:
     """Return each component's usual wait on a healthy cluster: the round interval, or twice a recent round's time."""
-    interval_s = 0.0 if core.present_study is None else core.present_study.rounds.interval_s
-    round_s = 2 * max((model.duration_s for model in core.lineage.models[-_ROUNDS_COMPARED:]), default=0.0)
+    interval_s = 0.0 if core.current_study is None else core.current_study.rounds.interval_s
+    round_s = 2 * max((model.duration_s for model in core.lineage.models[-_RECENT_ROUNDS:]), default=0.0)
     return {
         "node": 0.0,
-        "aggregator": interval_s if core.aggregator.phase is AggregatorPhase.RESTING else round_s,
-        "participant": interval_s if core.participant.step is ParticipantPhase.NO_ROUND else round_s,
+        "aggregator": interval_s if core.aggregator.phase is AggregatorPhase.IDLE else round_s,
+        "participant": interval_s if core.participant.phase is ParticipantPhase.NO_ROUND else round_s,
     }
 
 
-def _outside(core: NodeCore) -> str:
-    return "waiting to be let into the cluster" if core.joins else "removed from the cluster"
+def _non_member_text(core: NodeCore) -> str:
+    return "waiting to be let into the cluster" if core.is_joining else "removed from the cluster"
 
 
-def _with(reason: str, addition: str) -> str:
+def _join_text(reason: str, addition: str) -> str:
     return f"{reason}; {addition}" if addition else reason
 
 
-def view(who: Who, wait: WaitReason, now: Monotonic) -> WaitingView:
+def waiting_view(component: Component, wait: WaitReason, now: Monotonic) -> WaitingView:
     """Convert a wait to its operator API form, with times in seconds relative to ``now``."""
     until = None if wait.until is None or wait.until == float("-inf") else max(0.0, wait.until - now)
-    return WaitingView(who, wait.reason, max(0.0, now - wait.since), until)
+    return WaitingView(component, wait.reason, max(0.0, now - wait.since), until)
 
 
-def status_of(
+def build_status(
     core: NodeCore,
-    peers: PeerWatch,
+    peers: PeerLiveness,
     *,
     now: Monotonic,
     started: Monotonic,
-    today: datetime,
+    wall_now: datetime,
     expires_at: datetime,
-    authority_expires_at: datetime,
+    ca_expires_at: datetime,
     turns: Mapping[NodeName, int],
     reply_keys_ready: int,
     progress: float,
@@ -150,8 +150,8 @@ def status_of(
     network: NetworkView,
     faults: Mapping[str, str],
     disk: DiskView | None,
-    judgement: LocalEvaluation | None = None,
-    is_beginning: bool = False,
+    evaluation: LocalEvaluation | None = None,
+    is_starting_first_study: bool = False,
     cluster: str = "",
     engine: str = "p2pfl",
     nodes: Mapping[NodeName, NodeView] = MappingProxyType({}),
@@ -169,191 +169,205 @@ def status_of(
         leader=core.leader if core.is_member else None,  # a removed node does not learn of later leaders
         participant="active",
         aggregator="active" if core.is_leading else "inactive",
-        round=round_of(core),
-        model=None if head is None else _model(head, core.lineage, today),
+        round=current_round(core),
+        model=None if head is None else _model_view(head, core.lineage, wall_now),
         peers=peers.states(),
         period_left_s=core.period_left_s(now),
         ready=core.leader is not None and core.is_member,
         version=__version__,
         summary=summary(core, peers),
-        progress=progress if core.participant.step is ParticipantPhase.TRAINING else None,
+        progress=progress if core.participant.phase is ParticipantPhase.TRAINING else None,
         update=update,
-        waiting=[view(who, wait, now) for who, wait in waits(core, peers, now)],
+        waiting=[waiting_view(component, wait, now) for component, wait in current_waits(core, peers, now)],
         turns=dict(turns),
         reply_keys_ready=reply_keys_ready,
-        certificate=_certificate(today, expires_at, authority_expires_at),
+        certificate=_certificate_view(wall_now, expires_at, ca_expires_at),
         uptime_s=now - started,
         network=network,
         faults=[f"{area}: {text}" for area, text in sorted(faults.items())],
         is_member=core.is_member,
-        at=today.timestamp(),
+        at=wall_now.timestamp(),
         leader_since_s=now - core.leader_since,
         disk=disk,
-        judged=_judged(core.lineage.judged),
-        best=_judged(core.lineage.best),
-        here=_judged_here(core.lineage, judgement),
-        watch=core.lineage.race.measure.name,
-        better=core.lineage.race.measure.better,
-        sites=_sites(core, peers, nodes),
-        studies=study_views(core, peers, today, nodes),
-        study=None if core.studies.present is None else core.studies.latest,
-        is_beginning=is_beginning,
+        judged=_evaluation_view(core.lineage.last_evaluated),
+        best=_evaluation_view(core.lineage.best),
+        here=_local_evaluation_view(core.lineage, evaluation),
+        watch=core.lineage.tracker.metric.name,
+        better=core.lineage.tracker.metric.better,
+        sites=_site_views(core, peers, nodes),
+        studies=study_views(core, peers, wall_now, nodes),
+        study=None if core.studies.current is None else core.studies.latest,
+        is_beginning=is_starting_first_study,
         cluster=cluster,
         engine=engine,
-        voters=sorted(core.aggregator.electorate.members),
-        liars=core.aggregator.electorate.liars,
+        voters=sorted(core.aggregator.membership.members),
+        liars=core.aggregator.membership.byzantine,
         protocol=core.studies.protocol,
         nodes=dict(nodes),
     )
-    return advised(status)
+    return diagnose(status)
 
 
 def study_views(
-    core: NodeCore, peers: PeerWatch, today: datetime, nodes: Mapping[NodeName, NodeView]
+    core: NodeCore, peers: PeerLiveness, wall_now: datetime, nodes: Mapping[NodeName, NodeView]
 ) -> list[StudyView]:
     """Return a view of each study, in the order in which they were started."""
-    opening = core.participant.opening
-    present = core.studies.present if opening is None else core.studies.by_name.get(opening.study)
-    sites = _sites(core, peers, nodes)
+    announcement = core.participant.round_announcement
+    current = core.studies.current if announcement is None else core.studies.by_name.get(announcement.study)
+    sites = _site_views(core, peers, nodes)
     return [
-        _study_view(core, found, sites if found is present else None, peers, today)
-        for found in core.studies.by_name.values()
+        _study_view(core, study_state, sites if study_state is current else None, peers, wall_now)
+        for study_state in core.studies.by_name.values()
     ]
 
 
 def _study_view(
     core: NodeCore,
-    found: StudyState,
-    present: Mapping[NodeName, SiteView] | None,
-    peers: PeerWatch,
-    today: datetime,
+    study_state: StudyState,
+    round_sites: Mapping[NodeName, SiteView] | None,
+    peers: PeerLiveness,
+    wall_now: datetime,
 ) -> StudyView:
     """``round_sites``: the sites' states in the open round; None unless this is the current study."""
     members = sorted((core.node, *peers.states()))
-    lineage, needed, voters = found.lineage, core.needed_sites(found), core.aggregator.electorate.members
-    lacks = max(0, needed - len(found.approving(voters))) if found.state == "open" else 0
-    is_training = present is not None and found.state == "open" and not lacks
-    sites = {**dict.fromkeys(members, SiteView("waiting")), **(present or {} if is_training else {})}
-    sites |= {name: SiteView("missing", REFUSED) for name in members if found.sites.get(name) is False}
-    sites |= {name: SiteView("missing", REASONS["approval"]) for name in members if name not in found.sites}
-    state: StudyStanding = "waiting"
+    lineage, needed, voters = study_state.lineage, core.required_sites(study_state), core.aggregator.membership.members
+    missing_approvals = max(0, needed - len(study_state.approvers(voters))) if study_state.state == "open" else 0
+    is_training = round_sites is not None and study_state.state == "open" and not missing_approvals
+    sites = {**dict.fromkeys(members, SiteView("waiting")), **(round_sites or {} if is_training else {})}
+    sites |= {
+        name: SiteView("missing", STUDY_REFUSED_TEXT) for name in members if study_state.approvals.get(name) is False
+    }
+    sites |= {
+        name: SiteView("missing", ABSENCE_TEXTS["approval"]) for name in members if name not in study_state.approvals
+    }
+    state: StudyPhase = "waiting"
     text = "is queued"
-    if found.state != "open":
-        state, text = found.state, f"{found.state}: {found.why}"
+    if study_state.state != "open":
+        state, text = study_state.state, f"{study_state.state}: {study_state.state_reason}"
     elif needed > len(voters):
         text = f"is waiting for more sites: a round needs {needed}, but the cluster has {len(voters)}"
-    elif lacks:
-        text = f"is waiting for approvals: it has {needed - lacks} of {needed}"
+    elif missing_approvals:
+        text = f"is waiting for approvals: it has {needed - missing_approvals} of {needed}"
     elif is_training:
-        state, round_ = "training", f"round {round_of(core)}"
-        text = f"is finishing: {round_} evaluates the final model" if found.outcome else f"is training: {round_}"
-        text = f"is evaluating its model: {round_}" if found.study.only_judges else text
+        state, round_ = "training", f"round {current_round(core)}"
+        text = (
+            f"is finishing: {round_} evaluates the final model" if study_state.stop_reason else f"is training: {round_}"
+        )
+        text = f"is evaluating its model: {round_}" if study_state.study.is_evaluation_only else text
     epsilon = None
-    if (budget := found.study.privacy.epsilon) is not None:
-        epsilon = 0.0 if lineage.newest is None else lineage.newest.epsilon
+    if (budget := study_state.study.privacy.epsilon) is not None:
+        epsilon = 0.0 if lineage.last_entry is None else lineage.last_entry.epsilon
         text += f"; privacy: epsilon {math.ceil(100 * epsilon) / 100:g} of {budget:g}"
     return StudyView(
-        name=found.study.name,
+        name=study_state.study.name,
         state=state,
         text=text,
         round=None if lineage.head is None else lineage.head.round,
-        model=None if lineage.head is None else _model(lineage.head, lineage, today),
-        metrics=None if lineage.judged is None else lineage.judged[1],
-        best=_judged(lineage.best),
+        model=None if lineage.head is None else _model_view(lineage.head, lineage, wall_now),
+        metrics=None if lineage.last_evaluated is None else lineage.last_evaluated[1],
+        best=_evaluation_view(lineage.best),
         sites=sites,
-        watch=lineage.race.measure.name,
-        better=lineage.race.measure.better,
-        approvals="" if found.state == "finished" else _approvals(sites),
+        watch=lineage.tracker.metric.name,
+        better=lineage.tracker.metric.better,
+        approvals="" if study_state.state == "finished" else _approvals_text(sites),
         needs=needed,
-        lacks=lacks,
-        age_s=max(0.0, today.timestamp() - found.at),
-        is_ending=bool(found.outcome),
-        only_judges=found.study.only_judges,
+        lacks=missing_approvals,
+        age_s=max(0.0, wall_now.timestamp() - study_state.started_at),
+        is_ending=bool(study_state.stop_reason),
+        only_judges=study_state.study.is_evaluation_only,
         epsilon=epsilon,
     )
 
 
-def _approvals(sites: Mapping[NodeName, SiteView]) -> str:
+def _approvals_text(sites: Mapping[NodeName, SiteView]) -> str:
     """Return a text such as "not approved by node1 and node2; refused by node4"."""
-    decisions = {"not approved by": REASONS["approval"], "refused by": REFUSED}
-    found = {text: [node for node, site in sites.items() if site.reason == why] for text, why in decisions.items()}
-    return "; ".join(f"{text} {listed(nodes)}" for text, nodes in found.items() if nodes)
+    decisions = {"not approved by": ABSENCE_TEXTS["approval"], "refused by": STUDY_REFUSED_TEXT}
+    nodes_by_decision = {
+        text: [node for node, site in sites.items() if site.reason == reason] for text, reason in decisions.items()
+    }
+    return "; ".join(f"{text} {format_names(nodes)}" for text, nodes in nodes_by_decision.items() if nodes)
 
 
-def _model(head: GlobalModel, lineage: Lineage, today: datetime) -> ModelView:
-    known = lineage.race.known(head.digest)
-    accuracy, loss = (None, None) if known is None else (ACCURACY.value_of(known), known.loss)
-    age_s = max(0.0, today.timestamp() - head.committed_at)
+def _model_view(head: GlobalModel, lineage: Lineage, wall_now: datetime) -> ModelView:
+    metrics = lineage.tracker.get_metrics(head.digest)
+    accuracy, loss = (None, None) if metrics is None else (ACCURACY.get_value(metrics), metrics.loss)
+    age_s = max(0.0, wall_now.timestamp() - head.committed_at)
     return ModelView(head.version, head.digest, accuracy, loss, age_s, head.rolled_back_to, head.because)
 
 
-def _judged(found: tuple[GlobalModel, Metrics] | None) -> JudgedView | None:
-    return None if found is None else JudgedView(found[0].version, found[1])
+def _evaluation_view(evaluated: tuple[GlobalModel, Metrics] | None) -> EvaluationView | None:
+    return None if evaluated is None else EvaluationView(evaluated[0].version, evaluated[1])
 
 
-def _judged_here(lineage: Lineage, found: LocalEvaluation | None) -> HereView | None:
-    if found is None:
+def _local_evaluation_view(lineage: Lineage, evaluation: LocalEvaluation | None) -> LocalEvaluationView | None:
+    if evaluation is None:
         return None
     versions = {model.digest: model.version for model in lineage.models}
-    if found.gain is not None and found.gain.model in versions:
-        return HereView(versions[found.gain.model], found.gain.together, found.gain)
-    version = versions.get(found.model)
-    return None if version is None else HereView(version, found.metrics)  # None: from a deleted study of this name
+    if evaluation.gain is not None and evaluation.gain.model in versions:
+        return LocalEvaluationView(versions[evaluation.gain.model], evaluation.gain.together, evaluation.gain)
+    version = versions.get(evaluation.model)
+    return (
+        None if version is None else LocalEvaluationView(version, evaluation.metrics)
+    )  # None: from a deleted study of this name
 
 
-def _sites(core: NodeCore, peers: PeerWatch, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
+def _site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
     """Return each member's state in the open round, as announced by the leader.
 
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
-    opening, present = core.participant.opening, core.studies.present
+    announcement, current = core.participant.round_announcement, core.studies.current
     states = peers.states()
     absent: Mapping[NodeName, Absence] = {}
-    if opening is not None:
-        absent = {**opening.absent, **_lacking(peers.live, nodes)}
-        present = core.studies.by_name.get(opening.study)
-    elif present is not None and present.state == "open" and present.lineage.head is not None:
-        absent = _since_then(present.lineage.head.absent, {core.node, *peers.live}, nodes)
-    training = opening.training if opening else ()
-    found = dict.fromkeys((core.node, *states), SiteView("waiting" if opening is None else "finished"))
-    found |= {member: SiteView("training") for member in training if member in found}
-    for member in absent.keys() & found.keys():
-        has_refused = present is not None and present.sites.get(member) is False
-        found[member] = SiteView("missing", REFUSED if has_refused else REASONS[absent[member]])
+    if announcement is not None:
+        absent = {**announcement.absent, **_unable_to_train(peers.live, nodes)}
+        current = core.studies.by_name.get(announcement.study)
+    elif current is not None and current.state == "open" and current.lineage.head is not None:
+        absent = _current_absences(current.lineage.head.absent, {core.node, *peers.live}, nodes)
+    training = announcement.training if announcement else ()
+    views = dict.fromkeys((core.node, *states), SiteView("waiting" if announcement is None else "finished"))
+    views |= {member: SiteView("training") for member in training if member in views}
+    for member in absent.keys() & views.keys():
+        has_refused = current is not None and current.approvals.get(member) is False
+        views[member] = SiteView("missing", STUDY_REFUSED_TEXT if has_refused else ABSENCE_TEXTS[absent[member]])
     for member, state in states.items():
         if state == "down":
-            found[member] = SiteView("missing", REASONS[core.aggregator.electorate.left_because.get(member, "down")])
-    return dict(sorted(found.items()))
+            views[member] = SiteView(
+                "missing", ABSENCE_TEXTS[core.aggregator.membership.shutdown_reasons.get(member, "down")]
+            )
+    return dict(sorted(views.items()))
 
 
-def _since_then(
+def _current_absences(
     absent: Mapping[NodeName, Absence], up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]
 ) -> dict[NodeName, Absence]:
     """Return the last round's absences that still apply, and any new ones. The next round may be hours away."""
 
-    def is_over(node: NodeName, why: Absence) -> bool:
-        known = nodes.get(node, NodeView())
-        if node not in up or known.version is None:
-            return node in up and why in AWAY
-        return why in (*AWAY, "trainer") or (why == "disk" and not is_low(known.disk))
+    def is_resolved(node: NodeName, reason: Absence) -> bool:
+        node_view = nodes.get(node, NodeView())
+        if node not in up or node_view.version is None:
+            return node in up and reason in OFFLINE_REASONS
+        return reason in (*OFFLINE_REASONS, "trainer") or (reason == "disk" and not is_disk_low(node_view.disk))
 
-    return {node: why for node, why in absent.items() if not is_over(node, why)} | _lacking(up, nodes)
+    return {node: reason for node, reason in absent.items() if not is_resolved(node, reason)} | _unable_to_train(
+        up, nodes
+    )
 
 
-def _lacking(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:
+def _unable_to_train(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:
     """Return the live nodes that report being unable to train, with the reason."""
     return {node: view.lacks for node, view in nodes.items() if node in up and view.lacks is not None}
 
 
 def lineage_view(
-    lineage: Lineage, stored: Collection[Digest], newest: int, judgement: LocalEvaluation | None = None
+    lineage: Lineage, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None = None
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
-    answers = {} if judgement is None else judgement.answers
-    models = lineage.models[-newest:]
+    answers = {} if evaluation is None else evaluation.answers
+    models = lineage.models[-limit:]
     entries = lineage.entries
-    last = entries[-1].judged if entries and entries[-1].is_tally else None
-    after = (*(model.judged for model in models[1:]), last)
+    final_metrics = entries[-1].judged if entries and entries[-1].is_tally else None
+    evaluations = (*(model.judged for model in models[1:]), final_metrics)
     return [
         LineageEntry(
             study=model.study,
@@ -367,7 +381,7 @@ def lineage_view(
             updates=model.updates,
             samples=model.samples,
             metrics=metrics,
-            absent={member: REASONS[why] for member, why in model.absent.items()},
+            absent={member: ABSENCE_TEXTS[reason] for member, reason in model.absent.items()},
             committed_at=model.committed_at,
             duration_s=model.duration_s,
             rolled_back_to=model.rolled_back_to,
@@ -377,27 +391,27 @@ def lineage_view(
             epsilon=model.epsilon or None,
             answer=answers.get(model.digest),
         )
-        for model, metrics in zip(models, after, strict=False)
+        for model, metrics in zip(models, evaluations, strict=False)
     ]
 
 
-def _certificate(today: datetime, expires_at: datetime, authority_expires_at: datetime) -> CertificateView:
-    left = (expires_at - today).total_seconds() / SECONDS_A_DAY
-    return CertificateView(expires_at.timestamp(), round(left, 1), authority_expires_at.timestamp())
+def _certificate_view(wall_now: datetime, expires_at: datetime, ca_expires_at: datetime) -> CertificateView:
+    days_left = (expires_at - wall_now).total_seconds() / SECONDS_PER_DAY
+    return CertificateView(expires_at.timestamp(), round(days_left, 1), ca_expires_at.timestamp())
 
 
-def round_of(core: NodeCore) -> int:
+def current_round(core: NodeCore) -> int:
     """Return the number of the open round, or else of the next one."""
-    opening = core.participant.opening
-    to_come = core.studies.next_round
-    return to_come if opening is None else max(opening.round, to_come)
+    announcement = core.participant.round_announcement
+    next_round = core.studies.next_round
+    return next_round if announcement is None else max(announcement.round, next_round)
 
 
-def summary(core: NodeCore, peers: PeerWatch) -> str:
+def summary(core: NodeCore, peers: PeerLiveness) -> str:
     """Return one line, such as "leader of term 5, round 12, 4/4 peers up"."""
     if not core.is_member:
-        return _outside(core)
-    count = f"round {round_of(core)}, {len(peers.live)}/{len(peers.states())} peers up"
+        return _non_member_text(core)
+    count = f"round {current_round(core)}, {len(peers.live)}/{len(peers.states())} peers up"
     if core.role is Role.LEADER:
         return f"leader of term {core.term}, {count}"
     if core.leader is not None:

@@ -13,7 +13,7 @@ import msgspec
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
-from appliance.common.ids import Digest, StudyName, digest_of
+from appliance.common.ids import Digest, StudyName, compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
 from appliance.site.client import Site
@@ -23,17 +23,17 @@ from appliance.trainer.personalization.comparison import Interrupted
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 
-LOOK_EVERY_S, LOOK_AGAIN_S = 60.0, 2.0
+POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
 """The retry interval applies while the node does not yet know the list of studies."""
-ALLOWED_FOR_S = 2.0
+PERMISSION_CHECK_INTERVAL_S = 2.0
 """Local-only training stops within this time after the study's approval is revoked."""
-LETS_GO_WITHIN_S = 20.0
+STOP_TIMEOUT_S = 20.0
 """A mini-batch that takes longer than this must not delay a round."""
-LOOKED_AT_S = 0.02
-ALONE, RESTS = 0.8, 5.0
+CPU_SAMPLE_INTERVAL_S = 0.02
+MIN_CPU_FRACTION, THROTTLE_FACTOR = 0.8, 5.0
 """A thread that gets less than this fraction of a core is competing with others, and sleeps for this multiple of the
 CPU time that it used."""
-DELETED_AFTER_S = 60.0
+DELETION_GRACE_S = 60.0
 """Long enough for a node that has lost its disk to recover the list of studies."""
 
 log = logging.getLogger(__name__)
@@ -45,10 +45,10 @@ class BackgroundTrainer:
     def __init__(
         self,
         approvals: Approvals,
-        read: Callable[[Study], object],
+        load_study: Callable[[Study], object],
         socket: Path,
-        folder: Path,
-        leave: Callable[[], object],
+        directory: Path,
+        exit_process: Callable[[], object],
     ) -> None:
         """
         Args:
@@ -58,75 +58,75 @@ class BackgroundTrainer:
             exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
         """
         self._study: Study | None = None
-        self._own: LocalModel | None = None
+        self._local_model: LocalModel | None = None
         self._approvals = approvals
-        self._read = read
+        self._load_study = load_study
         self._socket = socket
-        self._folder = LocalModelStore(folder)
-        self._leave = leave
-        self._thread = ThreadPoolExecutor(1, "local-model")
-        self._needed = threading.Event()
-        self._under_way: Future[None] | None = None
-        self._missing: dict[StudyName, float] = {}
+        self._store = LocalModelStore(directory)
+        self._exit_process = exit_process
+        self._executor = ThreadPoolExecutor(1, "local-model")
+        self._preempted = threading.Event()
+        self._future: Future[None] | None = None
+        self._missing_since: dict[StudyName, float] = {}
 
-    def has_read(self, study: Study, own: LocalModel | None) -> None:
+    def on_study_loaded(self, study: Study, local_model: LocalModel | None) -> None:
         """Record the study whose data this process has loaded. It never loads a second one."""
-        self._study, self._own = study, own
+        self._study, self._local_model = study, local_model
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start background training. Call this when the node has no work."""
-        self._needed = threading.Event()
-        self._under_way = self._thread.submit(self._run, self._needed)
+        self._preempted = threading.Event()
+        self._future = self._executor.submit(self._run, self._preempted)
 
-    def end(self) -> bool:
+    def stop(self) -> bool:
         """Stop background training for the node's work; return whether the thread released the network in time."""
-        self._needed.set()
+        self._preempted.set()
         try:
-            if self._under_way is not None:
-                self._under_way.result(LETS_GO_WITHIN_S)
+            if self._future is not None:
+                self._future.result(STOP_TIMEOUT_S)
         except TimeoutError:
             return False
         return True
 
-    def leave(self) -> None:
+    def mark_clean_exit(self) -> None:
         """Record a deliberate process exit, so that it does not count as a crash of local-only training."""
         with contextlib.suppress(ApplianceError):
             if self._study is not None:
-                self._folder.ends(self._study.name)
+                self._store.end_attempt(self._study.name)
 
-    def _run(self, needed: threading.Event) -> None:
+    def _run(self, preempted: threading.Event) -> None:
         with Site(self._socket) as site:
-            while not needed.is_set():
-                has_looked = False
+            while not preempted.is_set():
+                polled = False
                 try:
-                    has_looked = self._look(site, needed)
+                    polled = self._poll(site, preempted)
                 except (ApplianceError, Interrupted) as error:  # for example, the node is unreachable
                     log.debug("local-only training is postponed: %s", error)
                 except Exception:
                     log.exception("local-only training failed unexpectedly")
                     return
-                needed.wait(LOOK_EVERY_S if has_looked else LOOK_AGAIN_S)
+                preempted.wait(POLL_INTERVAL_S if polled else RETRY_INTERVAL_S)
 
-    def _look(self, site: Site, needed: threading.Event) -> bool:
+    def _poll(self, site: Site, preempted: threading.Event) -> bool:
         """Run any pending work; return whether the node knew the list of studies."""
-        spare = msgspec.convert(site.spare_time(), IdlePolicy)
-        if spare.studies is None:
+        policy = msgspec.convert(site.spare_time(), IdlePolicy)
+        if policy.studies is None:
             return False
-        self._forget_others(spare.studies)
-        if not spare.may_train:
+        self._prune_deleted_studies(policy.studies)
+        if not policy.may_train:
             return True
         # Don't switch studies while one is running: its next round needs this process, which serves only one study.
-        left = self._left_over(spare.studies) if spare.is_idle else None
-        if self._study is None and left is not None:
-            self._take_up(left)
-        if self._study is not None and self._own is not None and self._is_approved(self._study):
-            self._own.work(
-                _Pause(needed, functools.partial(self._may_go_on, site, self._study)),
-                *_with_node(site, self._study.name),
+        unfinished = self._find_unfinished(policy.studies) if policy.is_idle else None
+        if self._study is None and unfinished is not None:
+            self._resume_study(unfinished)
+        if self._study is not None and self._local_model is not None and self._is_approved(self._study):
+            self._local_model.run(
+                _StopSignal(preempted, functools.partial(self._may_continue, site, self._study)),
+                *_node_callbacks(site, self._study.name),
             )
-        has_read_another = left is not None and self._study not in (None, left.study)
-        if has_read_another and not needed.is_set():
-            self._leave()
+        must_switch_study = unfinished is not None and self._study not in (None, unfinished.study)
+        if must_switch_study and not preempted.is_set():
+            self._exit_process()
         return True
 
     def _is_approved(self, study: Study) -> bool:
@@ -136,81 +136,81 @@ class BackgroundTrainer:
             return False
         return True
 
-    def _may_go_on(self, site: Site, study: Study) -> bool:
+    def _may_continue(self, site: Site, study: Study) -> bool:
         try:
             return self._is_approved(study) and msgspec.convert(site.spare_time(), IdlePolicy).may_train
         except OperatorError:
             return False
 
-    def _left_over(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
+    def _find_unfinished(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
         """Return the record of another approved study that still has global models to compare."""
-        for name, own in self._folder.studies().items():
-            is_other = studies.get(name) == own.study.digest and own.study != self._study
-            if own.waiting and is_other and self._is_approved(own.study):
-                return own
+        for name, record in self._store.records().items():
+            is_other = studies.get(name) == record.study.digest and record.study != self._study
+            if record.waiting and is_other and self._is_approved(record.study):
+                return record
         return None
 
-    def _take_up(self, left: LocalModelRecord) -> None:
+    def _resume_study(self, unfinished: LocalModelRecord) -> None:
         try:
-            self._read(left.study)
+            self._load_study(unfinished.study)
         except OperatorError as error:
-            log.info("study %s: local-only training can't continue: %s", left.study.name, error)
-            self._folder.put(msgspec.structs.replace(left, waiting=()))
+            log.info("study %s: local-only training can't continue: %s", unfinished.study.name, error)
+            self._store.put(msgspec.structs.replace(unfinished, waiting=()))
 
-    def _forget_others(self, studies: Mapping[StudyName, Digest]) -> None:
+    def _prune_deleted_studies(self, studies: Mapping[StudyName, Digest]) -> None:
         """Delete the local models of deleted studies, after a grace period."""
         now = system_clock()
-        gone = {name for name, own in self._folder.studies().items() if studies.get(name) != own.study.digest}
-        self._missing = {name: self._missing.get(name, now) for name in gone}
-        for name, since in self._missing.items():
-            if now >= since + DELETED_AFTER_S:
-                self._folder.remove(name)
+        deleted = {name for name, record in self._store.records().items() if studies.get(name) != record.study.digest}
+        self._missing_since = {name: self._missing_since.get(name, now) for name in deleted}
+        for name, since in self._missing_since.items():
+            if now >= since + DELETION_GRACE_S:
+                self._store.remove(name)
                 log.info("the study %s was deleted; removed its local model", name)
 
 
-class _Pause(threading.Event):
+class _StopSignal(threading.Event):
     """An event that is set when the node needs this process, or when local-only training is not allowed.
 
     ``is_set`` also throttles the thread under CPU contention. The lowest scheduling priority would be simpler, but a
     round could then end up waiting for a starved mini-batch.
     """
 
-    def __init__(self, needed: threading.Event, may_go_on: Callable[[], bool]) -> None:
+    def __init__(self, preempted: threading.Event, may_continue: Callable[[], bool]) -> None:
         super().__init__()
-        self._needed = needed
-        self._may_go_on = may_go_on
-        self._ask_at = system_clock() + ALLOWED_FOR_S
-        self._asking = threading.Lock()
-        self._thread = threading.get_ident()
-        self._since = system_clock(), time.thread_time()
+        self._preempted = preempted
+        self._may_continue = may_continue
+        self._next_check_at = system_clock() + PERMISSION_CHECK_INTERVAL_S
+        self._check_lock = threading.Lock()
+        self._thread_id = threading.get_ident()
+        self._last_sample = system_clock(), time.thread_time()
 
     def is_set(self) -> bool:
         """Return whether to stop. Any evaluation thread may call this; only one at a time queries the node."""
-        if self._needed.is_set():
+        if self._preempted.is_set():
             return True
-        if threading.get_ident() == self._thread:
-            self._give_way()
-        if system_clock() >= self._ask_at and self._asking.acquire(blocking=False):
+        if threading.get_ident() == self._thread_id:
+            self._throttle()
+        if system_clock() >= self._next_check_at and self._check_lock.acquire(blocking=False):
             try:
-                if not super().is_set() and not self._may_go_on():
+                if not super().is_set() and not self._may_continue():
                     self.set()
-                self._ask_at = system_clock() + ALLOWED_FOR_S
+                self._next_check_at = system_clock() + PERMISSION_CHECK_INTERVAL_S
             finally:
-                self._asking.release()
+                self._check_lock.release()
         return super().is_set()
 
-    def _give_way(self) -> None:
+    def _throttle(self) -> None:
         """Sleep if this thread has had to wait for the CPU since the last call."""
-        now, used = system_clock(), time.thread_time()
-        passed, computed = now - self._since[0], used - self._since[1]
-        if passed < LOOKED_AT_S:
+        now, cpu_time = system_clock(), time.thread_time()
+        elapsed, cpu_elapsed = now - self._last_sample[0], cpu_time - self._last_sample[1]
+        if elapsed < CPU_SAMPLE_INTERVAL_S:
             return
-        if computed < ALONE * passed:
-            self._needed.wait(RESTS * computed)
-        self._since = system_clock(), time.thread_time()
+        if cpu_elapsed < MIN_CPU_FRACTION * elapsed:
+            self._preempted.wait(THROTTLE_FACTOR * cpu_elapsed)
+        self._last_sample = system_clock(), time.thread_time()
 
 
-def _with_node(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes | None], Callable[[Gain], None]]:
+def _node_callbacks(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes | None], Callable[[Gain], None]]:
     """Return two callbacks: one fetches a global model from the node, the other reports its gain at this site."""
 
     def fetch(digest: Digest) -> bytes | None:
@@ -220,12 +220,12 @@ def _with_node(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes |
             raise Interrupted from None
         except OperatorError:
             return None  # the node has deleted it
-        return content if digest_of(content) == digest else None
+        return content if compute_digest(content) == digest else None
 
-    def tell(gain: Gain) -> None:
+    def report(gain: Gain) -> None:
         try:
             site.gained(study, msgspec.json.encode(gain))
         except OperatorError:
             raise Interrupted from None
 
-    return fetch, tell
+    return fetch, report

@@ -11,7 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelStore, ModelKind
-from appliance.trainer.tabular.tree_model import trees_in
+from appliance.trainer.tabular.tree_model import load_trees
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,42 +24,42 @@ class PersonalizedModel:
 
     model: bytes
     kind: ModelKind
-    part: EnsembleWeights
+    weights: EnsembleWeights
 
 
-def kept_for(folder: Path, study: StudyName, common: Digest) -> PersonalizedModel:
+def load_personalized(directory: Path, study: StudyName, global_digest: Digest) -> PersonalizedModel:
     """Return this site's personalization of a study's global model, from the trainer's state directory.
 
     Raises OperatorError with the reason if there is none.
     """
-    files = LocalModelStore(folder)
-    own = files.get(study)
-    if own is None:
+    store = LocalModelStore(directory)
+    record = store.get(study)
+    if record is None:
         raise OperatorError("this site has not trained a local model")
-    if own.why:
-        raise OperatorError(own.why)
-    part, content = own.parts.get(common), files.model(own)
-    if part is None or content is None:
+    if record.why:
+        raise OperatorError(record.why)
+    weights, content = record.parts.get(global_digest), store.get_model(record)
+    if weights is None or content is None:
         raise OperatorError("this site has not compared this version with its local model")
-    return PersonalizedModel(content, own.kind, part)
+    return PersonalizedModel(content, record.kind, weights)
 
 
-def network_of(
+def load_local_network(
     kind: ModelKind, content: bytes, load: Callable[[bytes], nn.Module], device: torch.device | None = None
 ) -> nn.Module:
     """Deserialize a local model. ``load`` returns the study's network with the given weights."""
-    return trees_in(content).to(device) if kind == "trees" else load(content)
+    return load_trees(content).to(device) if kind == "trees" else load(content)
 
 
 class EnsembleModule(nn.Module):
     """Ensembles the global and the local network, and returns log-probabilities."""
 
-    def __init__(self, common: nn.Module, own: nn.Module, part: EnsembleWeights) -> None:
+    def __init__(self, global_network: nn.Module, local_network: nn.Module, weights: EnsembleWeights) -> None:
         super().__init__()
-        self.common = common
-        self.own = own
-        self._part = part
+        self.common = global_network
+        self.own = local_network
+        self._part = weights
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return log-probabilities [samples, classes] for a batch of network inputs."""
-        return self._part.answer(self.own(inputs), self.common(inputs))
+        return self._part.combine(self.own(inputs), self.common(inputs))

@@ -7,14 +7,14 @@ from msgspec import Struct
 from torch import Tensor
 from torch.nn import functional
 
-_SHARES = 21
+_GRID_SIZE = 21
 """The number of candidate weights, evenly spaced over [0, 1]."""
-_USUAL = 0.25
+_PRIOR_WEIGHT = 0.25
 """The local model's weight unless the validation set favours another."""
-_PULL = 4.0
+_PRIOR_STRENGTH = 4.0
 """Coefficient of the squared distance from the prior weight, which is added to the summed validation loss. The prior
 dominates with few samples, and the data with many."""
-_STEPS = 50
+_OFFSET_ITERATIONS = 50
 
 
 class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
@@ -29,48 +29,53 @@ class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
     share: float
     offset: list[float]
 
-    def answer(self, alone: Tensor, common: Tensor) -> Tensor:
+    def combine(self, local_logits: Tensor, global_logits: Tensor) -> Tensor:
         """Return the ensemble's log-probabilities [samples, classes], given the logits of both models.
 
         Averages probabilities, not log-probabilities. Otherwise a model that has never seen a class, and assigns it
         almost zero probability, would override the other model.
         """
-        share = torch.tensor([self.share, 1.0 - self.share], device=alone.device).log()
-        moved = common + torch.tensor(self.offset, device=common.device)
-        return torch.logaddexp(share[0] + alone.log_softmax(1), share[1] + moved.log_softmax(1))
+        log_weights = torch.tensor([self.share, 1.0 - self.share], device=local_logits.device).log()
+        shifted_logits = global_logits + torch.tensor(self.offset, device=global_logits.device)
+        return torch.logaddexp(
+            log_weights[0] + local_logits.log_softmax(1), log_weights[1] + shifted_logits.log_softmax(1)
+        )
 
 
-def fitted(alone: Tensor, common: Tensor, targets: Tensor, offset: Tensor) -> EnsembleWeights:
+def fit_weights(local_logits: Tensor, global_logits: Tensor, targets: Tensor, offset: Tensor) -> EnsembleWeights:
     """Return the weights that minimize the regularized loss, given both models' logits on validation samples."""
-    shares = torch.linspace(0, 1, _SHARES)
-    each = [functional.cross_entropy(outputs, targets, reduction="none") for outputs in (alone, common + offset)]
-    own, shared = (-loss[:, None] for loss in each)
-    losses = -torch.logaddexp(own + shares.log(), shared + (1 - shares).log()).sum(0)
-    best = int((losses + _PULL * (shares - _USUAL) ** 2).argmin())
-    return EnsembleWeights(round(float(shares[best]), 2), offset.tolist())
+    candidates = torch.linspace(0, 1, _GRID_SIZE)
+    model_losses = [
+        functional.cross_entropy(outputs, targets, reduction="none")
+        for outputs in (local_logits, global_logits + offset)
+    ]
+    local_log_probs, global_log_probs = (-loss[:, None] for loss in model_losses)
+    losses = -torch.logaddexp(local_log_probs + candidates.log(), global_log_probs + (1 - candidates).log()).sum(0)
+    best = int((losses + _PRIOR_STRENGTH * (candidates - _PRIOR_WEIGHT) ** 2).argmin())
+    return EnsembleWeights(round(float(candidates[best]), 2), offset.tolist())
 
 
-def misleads(outputs: Tensor, targets: Tensor) -> bool:
+def is_worse_than_prior(outputs: Tensor, targets: Tensor) -> bool:
     """Return whether a model's loss is significantly higher than that of predicting the class frequencies.
 
     Takes the bias-corrected logits for all of the site's samples. This detects swapped labels, which a small validation
     set alone would reveal only late.
     """
-    shares = (torch.bincount(targets, minlength=outputs.shape[1]) / len(targets)).clamp(min=1e-9)
-    more = functional.cross_entropy(outputs, targets, reduction="none") + shares.log()[targets]
-    mean, error = float(more.mean()), float(more.std()) / math.sqrt(len(more))
+    frequencies = (torch.bincount(targets, minlength=outputs.shape[1]) / len(targets)).clamp(min=1e-9)
+    excess_loss = functional.cross_entropy(outputs, targets, reduction="none") + frequencies.log()[targets]
+    mean, error = float(excess_loss.mean()), float(excess_loss.std()) / math.sqrt(len(excess_loss))
     return mean > 2 * error
 
 
-def offset_of(outputs: Tensor, targets: Tensor) -> Tensor:
+def fit_offset(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the per-class logit bias that matches a model's predicted class frequencies to those of the targets.
 
     One pseudo-sample per class, with uniform logits, keeps the bias finite if a class is absent.
     """
-    classes = outputs.shape[1]
-    rows = torch.cat([outputs, torch.zeros(classes, classes)])
-    wanted = torch.bincount(targets, minlength=classes) + 1.0
-    offset = torch.zeros(classes)
-    for _ in range(_STEPS):
-        offset += torch.log(wanted / (rows + offset).softmax(1).sum(0).clamp(min=1e-30))
+    num_classes = outputs.shape[1]
+    logits = torch.cat([outputs, torch.zeros(num_classes, num_classes)])
+    class_counts = torch.bincount(targets, minlength=num_classes) + 1.0
+    offset = torch.zeros(num_classes)
+    for _ in range(_OFFSET_ITERATIONS):
+        offset += torch.log(class_counts / (logits + offset).softmax(1).sum(0).clamp(min=1e-30))
     return offset - offset.mean()

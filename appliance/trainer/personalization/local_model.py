@@ -10,28 +10,28 @@ from threading import Event
 import torch
 from msgspec.structs import replace
 
-from appliance.aggregation.column_statistics import known_in
+from appliance.aggregation.column_statistics import read_statistics
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.ids import Digest
 from appliance.common.model_metadata import Gain
 from appliance.common.study import Study
-from appliance.trainer.evaluation import LEAST_CASES
+from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.comparison import Interrupted, compare
-from appliance.trainer.personalization.ensemble import network_of
+from appliance.trainer.personalization.ensemble import load_local_network
 from appliance.trainer.personalization.local_training import LocalTraining
-from appliance.trainer.personalization.store import FOLDER, LocalModelRecord, LocalModelStore, ModelKind
+from appliance.trainer.personalization.store import LOCAL_MODELS_DIR, LocalModelRecord, LocalModelStore, ModelKind
 from appliance.trainer.samples import Samples
 from appliance.trainer.trainer import Trainer
 
-MOST_ROUNDS = 50
+MAX_ROUNDS = 50
 """Limits local-only training to the epochs of this many rounds, if the study has no round limit."""
-MOST_PARTS = 1000
-_MOST_DEATHS = 2
+MAX_STORED_WEIGHTS = 1000
+_MAX_CRASHES = 2
 
-_Fetch = Callable[[Digest], bytes | None]
+_FetchModel = Callable[[Digest], bytes | None]
 """Returns a global model, or None if the node has deleted it. Raises Interrupted if the node is unreachable."""
-_Tell = Callable[[Gain], None]
+_ReportGain = Callable[[Gain], None]
 """Reports to this site's node only. Raises Interrupted if the node is unreachable."""
 
 log = logging.getLogger(__name__)
@@ -40,91 +40,101 @@ log = logging.getLogger(__name__)
 class LocalModel:
     """The local model of one study. Only the thread that currently owns the trainer's network may use it."""
 
-    def __init__(self, trainer: Trainer, study: Study, folder: Path, *, save_s: float, clock: Clock) -> None:
+    def __init__(
+        self, trainer: Trainer, study: Study, directory: Path, *, save_interval_s: float, clock: Clock
+    ) -> None:
         """``directory`` is the trainer's state directory; for ``save_interval_s``, see the key ``checkpoint_s``."""
         self._trainer = trainer
         self._study = study
-        self._folder = LocalModelStore(folder)
-        self._learning_in = folder / FOLDER / "learning"
-        self._save_s = save_s or float("inf")
+        self._store = LocalModelStore(directory)
+        self._training_dir = directory / LOCAL_MODELS_DIR / "learning"
+        self._save_interval_s = save_interval_s or float("inf")
         self._clock = clock
-        self._learning: LocalTraining | None = None
-        self._known: LocalModelRecord | None = None
+        self._training: LocalTraining | None = None
+        self._record: LocalModelRecord | None = None
 
-    def saw(self, common: Digest) -> None:
+    def enqueue(self, global_digest: Digest) -> None:
         """Queue a round's base model for comparison with the local model."""
         try:
-            own = self._present()
-            if common not in own.parts and common not in own.waiting:
-                self._keep(replace(own, waiting=(*own.waiting, common)))
+            record = self._load_record()
+            if global_digest not in record.parts and global_digest not in record.waiting:
+                self._save_record(replace(record, waiting=(*record.waiting, global_digest)))
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", self._study.name, error)
 
-    def work(self, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
+    def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train and compare until done or ``stop`` is set. A failure discards the local model but fails no round."""
         name = self._study.name
         try:
-            own = self._present()
-            if self._is_learned(own) and not own.waiting:
+            record = self._load_record()
+            if self._is_up_to_date(record) and not record.waiting:
                 return
-            if self._folder.begins(name) >= _MOST_DEATHS:
-                own = self._without(own, "local-only training crashed the trainer process twice; see its log")
+            if self._store.begin_attempt(name) >= _MAX_CRASHES:
+                record = self._disable(record, "local-only training crashed the trainer process twice; see its log")
             with contextlib.suppress(Interrupted):
-                self._work(own, stop, fetch, tell)
-            self._folder.ends(name)
+                self._run_pending(record, stop, fetch, report)
+            self._store.end_attempt(name)
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", name, error)
 
-    def _work(self, own: LocalModelRecord, stop: Event, fetch: _Fetch, tell: _Tell) -> None:
+    def _run_pending(self, record: LocalModelRecord, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         while not stop.is_set():
             try:
-                if own.waiting and (own.model or own.why):
-                    own = self._compared(own, fetch, stop, tell)
-                elif not self._is_learned(own):
-                    own = self._learned(own, fetch, stop)
+                if record.waiting and (record.model or record.why):
+                    record = self._compare_next(record, fetch, stop, report)
+                elif not self._is_up_to_date(record):
+                    record = self._train(record, fetch, stop)
                 else:
                     return
             except (Interrupted, StateError):
                 raise
             except Exception as error:  # a plug-in may raise anything, and rounds must continue
-                known = isinstance(error, ApplianceError)
-                log.warning("study %s: local-only training failed", self._study.name, exc_info=None if known else error)
-                if own.why:  # even evaluating the global model fails
-                    own = self._keep(replace(own, waiting=()))
+                is_expected = isinstance(error, ApplianceError)
+                log.warning(
+                    "study %s: local-only training failed", self._study.name, exc_info=None if is_expected else error
+                )
+                if record.why:  # even evaluating the global model fails
+                    record = self._save_record(replace(record, waiting=()))
                 else:
-                    own = self._without(own, f"local-only training failed: {error or type(error).__name__}"[:500])
+                    record = self._disable(record, f"local-only training failed: {error or type(error).__name__}"[:500])
 
-    def _is_learned(self, own: LocalModelRecord) -> bool:
-        return own.rows == self._trainer.learned_from
+    def _is_up_to_date(self, record: LocalModelRecord) -> bool:
+        return record.rows == self._trainer.data_digest
 
-    def _present(self) -> LocalModelRecord:
+    def _load_record(self) -> LocalModelRecord:
         """Return the stored record if it matches the study's settings exactly, otherwise an empty one."""
-        if self._known is None:
-            found = self._folder.get(self._study.name)
-            self._known = found if found is not None and found.study == self._study else LocalModelRecord(self._study)
-        return self._known
+        if self._record is None:
+            stored = self._store.get(self._study.name)
+            self._record = (
+                stored if stored is not None and stored.study == self._study else LocalModelRecord(self._study)
+            )
+        return self._record
 
-    def _keep(self, own: LocalModelRecord) -> LocalModelRecord:
-        self._folder.put(own)
-        self._known = own
-        return own
+    def _save_record(self, record: LocalModelRecord) -> LocalModelRecord:
+        self._store.put(record)
+        self._record = record
+        return record
 
-    def _without(self, own: LocalModelRecord, why: str) -> LocalModelRecord:
+    def _disable(self, record: LocalModelRecord, reason: str) -> LocalModelRecord:
         """Fall back to the global model alone until the site's data changes."""
-        known = *own.parts, *own.waiting
-        return self._keep(LocalModelRecord(own.study, self._trainer.learned_from, why=why, waiting=known[-1:]))
+        global_digests = *record.parts, *record.waiting
+        return self._save_record(
+            LocalModelRecord(record.study, self._trainer.data_digest, why=reason, waiting=global_digests[-1:])
+        )
 
-    def _learned(self, own: LocalModelRecord, fetch: _Fetch, stop: Event) -> LocalModelRecord:
+    def _train(self, record: LocalModelRecord, fetch: _FetchModel, stop: Event) -> LocalModelRecord:
         """Train the local model. A model trained on older data stays in use until this finishes."""
-        if why := _lack(self._trainer):
-            return self._without(own, why)
-        known = *own.parts, *own.waiting
-        kind, content = self._grown(stop) or ("network", self._trained(known, fetch, stop))
-        model = self._folder.put_model(self._study.name, content)
+        if reason := _insufficient_data_reason(self._trainer):
+            return self._disable(record, reason)
+        global_digests = *record.parts, *record.waiting
+        kind, content = self._fit_trees(stop) or ("network", self._train_network(global_digests, fetch, stop))
+        model = self._store.put_model(self._study.name, content)
         log.info("study %s: the local model is trained", self._study.name)
-        return self._keep(LocalModelRecord(self._study, self._trainer.learned_from, model, kind, waiting=known))
+        return self._save_record(
+            LocalModelRecord(self._study, self._trainer.data_digest, model, kind, waiting=global_digests)
+        )
 
-    def _grown(self, stop: Event) -> tuple[ModelKind, bytes] | None:
+    def _fit_trees(self, stop: Event) -> tuple[ModelKind, bytes] | None:
         """Fit gradient-boosted trees, which beat a network on tables; None if the task or site can't use them."""
         task = self._trainer.task
         if self._study.task.name != "tabular" or not task.classes:
@@ -134,57 +144,63 @@ class LocalModel:
 
         if not isinstance(task, TabularTask) or not boosting.is_available():
             return None
-        grown = boosting.grow(task, seed=self._study.training.seed, threads=torch.get_num_threads(), heard=stop.is_set)
-        if grown is None:
+        trees = boosting.fit_trees(
+            task, seed=self._study.training.seed, threads=torch.get_num_threads(), should_stop=stop.is_set
+        )
+        if trees is None:
             raise Interrupted
-        return "trees", grown
+        return "trees", trees
 
-    def _trained(self, known: Sequence[Digest], fetch: _Fetch, stop: Event) -> bytes:
-        if self._learning is None:
-            most = (self._study.rounds.last or MOST_ROUNDS) * self._study.training.epochs
+    def _train_network(self, global_digests: Sequence[Digest], fetch: _FetchModel, stop: Event) -> bytes:
+        if self._training is None:
+            max_epochs = (self._study.rounds.last or MAX_ROUNDS) * self._study.training.epochs
             # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
-            common = None if self._trainer.task.classes or not known else fetch(known[-1])
-            self._learning = LocalTraining(
+            global_model = None if self._trainer.task.classes or not global_digests else fetch(global_digests[-1])
+            self._training = LocalTraining(
                 self._trainer,
                 self._study.digest,
-                self._learning_in,
-                most=most,
-                save_s=self._save_s,
+                self._training_dir,
+                max_epochs=max_epochs,
+                save_interval_s=self._save_interval_s,
                 clock=self._clock,
-                columns=None if common is None else known_in(common),
+                columns=None if global_model is None else read_statistics(global_model),
             )
-        if not self._learning.go_on(stop):
+        if not self._training.run(stop):
             raise Interrupted
-        best = self._learning.best
-        self._learning.forget()
-        self._learning = None
+        best = self._training.best_model
+        self._training.delete_files()
+        self._training = None
         return best
 
-    def _compared(self, own: LocalModelRecord, fetch: _Fetch, stop: Event, tell: _Tell) -> LocalModelRecord:
+    def _compare_next(
+        self, record: LocalModelRecord, fetch: _FetchModel, stop: Event, report: _ReportGain
+    ) -> LocalModelRecord:
         """Compare the newest queued global model with the local model."""
-        *others, digest = own.waiting
-        own, common = replace(own, waiting=tuple(others)), fetch(digest)
-        if common is None:
-            return self._keep(own)
-        if own.why:
-            tell(Gain(digest, self._trainer.evaluate(common), why=own.why))
-            return self._keep(own)
-        content = self._folder.model(own)
+        *others, digest = record.waiting
+        record, global_model = replace(record, waiting=tuple(others)), fetch(digest)
+        if global_model is None:
+            return self._save_record(record)
+        if record.why:
+            report(Gain(digest, self._trainer.evaluate(global_model), why=record.why))
+            return self._save_record(record)
+        content = self._store.get_model(record)
         if content is None:  # missing or corrupt
-            return self._keep(LocalModelRecord(own.study, waiting=(*own.parts, *others, digest)))
-        load = functools.partial(network_of, own.kind, content, self._trainer.network.load, self._trainer.device)
-        part, gain = compare(self._trainer, common, load, stop)
-        tell(gain)
-        if part is None:
-            return self._keep(own)
-        parts = {**own.parts, digest: part}
-        return self._keep(replace(own, parts=dict([*parts.items()][-MOST_PARTS:])))
+            return self._save_record(LocalModelRecord(record.study, waiting=(*record.parts, *others, digest)))
+        load = functools.partial(
+            load_local_network, record.kind, content, self._trainer.network.load, self._trainer.device
+        )
+        weights, gain = compare(self._trainer, global_model, load, stop)
+        report(gain)
+        if weights is None:
+            return self._save_record(record)
+        weights_by_model = {**record.parts, digest: weights}
+        return self._save_record(replace(record, parts=dict([*weights_by_model.items()][-MAX_STORED_WEIGHTS:])))
 
 
-def _lack(trainer: Trainer) -> str:
+def _insufficient_data_reason(trainer: Trainer) -> str:
     """Return the reason why the site's data is insufficient for local-only training, or an empty string."""
     task = trainer.task
-    if min(len(task.training), len(task.held_out)) < LEAST_CASES:
+    if min(len(task.training), len(task.held_out)) < MIN_VALIDATION_SAMPLES:
         return f"it has too few samples: {len(task.training)} for training and {len(task.held_out)} for validation"
     if (
         task.classes

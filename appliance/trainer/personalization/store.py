@@ -12,12 +12,19 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from appliance.common.ids import Digest, StudyName, digest_of
+from appliance.common.ids import Digest, StudyName, compute_digest
 from appliance.common.study import Study
-from appliance.storage.files import open_folder, read_if_there, remove_durably, set_aside, state_error, write_atomically
+from appliance.storage.files import (
+    prepare_directory,
+    quarantine,
+    read_if_exists,
+    remove_durably,
+    state_error,
+    write_atomically,
+)
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 
-FOLDER = "own"
+LOCAL_MODELS_DIR = "own"
 """Relative to the trainer's state directory."""
 ModelKind = Literal["network", "trees"]
 
@@ -47,63 +54,63 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 class LocalModelStore:
     """The local models and records of all studies. Methods raise StateError."""
 
-    def __init__(self, trainers: Path) -> None:
+    def __init__(self, trainer_dir: Path) -> None:
         """Nothing is created in ``trainer_dir`` until the first write."""
-        self._folder = trainers / FOLDER
+        self._directory = trainer_dir / LOCAL_MODELS_DIR
 
     def get(self, study: StudyName) -> LocalModelRecord | None:
         """Return a study's record, or None. A corrupt file is quarantined."""
         path = self._path(study, "json")
-        content = read_if_there(path)
+        content = read_if_exists(path)
         try:
             return None if content is None else msgspec.json.decode(content, type=LocalModelRecord)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            set_aside(path)
+            quarantine(path)
             return None
 
-    def put(self, own: LocalModelRecord) -> None:
+    def put(self, record: LocalModelRecord) -> None:
         """Write a record durably."""
-        open_folder(self._folder)
-        write_atomically(self._path(own.study.name, "json"), msgspec.json.encode(own))
+        prepare_directory(self._directory)
+        write_atomically(self._path(record.study.name, "json"), msgspec.json.encode(record))
 
-    def model(self, own: LocalModelRecord) -> bytes | None:
+    def get_model(self, record: LocalModelRecord) -> bytes | None:
         """Return the local model, or None if its file is missing or corrupt."""
-        content = read_if_there(self._path(own.study.name, "safetensors"))
-        return None if content is None or digest_of(content) != own.model else content
+        content = read_if_exists(self._path(record.study.name, "safetensors"))
+        return None if content is None or compute_digest(content) != record.model else content
 
     def put_model(self, study: StudyName, content: bytes) -> Digest:
         """Durably replace a study's local model, and return its digest."""
-        open_folder(self._folder)
+        prepare_directory(self._directory)
         write_atomically(self._path(study, "safetensors"), content)
-        return digest_of(content)
+        return compute_digest(content)
 
-    def studies(self) -> Mapping[StudyName, LocalModelRecord]:
+    def records(self) -> Mapping[StudyName, LocalModelRecord]:
         """Return the records of all studies."""
-        names = [path.name.removesuffix(".json") for path in sorted(self._folder.glob("*.json"))]
-        return {name: own for name in names if (own := self.get(name)) is not None}
+        names = [path.name.removesuffix(".json") for path in sorted(self._directory.glob("*.json"))]
+        return {name: record for name in names if (record := self.get(name)) is not None}
 
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
-        for ending in ("safetensors", "trying", "json"):
-            remove_durably(self._path(study, ending))
+        for suffix in ("safetensors", "trying", "json"):
+            remove_durably(self._path(study, suffix))
 
     # --- crash detection ---------------------------------------------------------------------------------------------
 
-    def begins(self, study: StudyName) -> int:
+    def begin_attempt(self, study: StudyName) -> int:
         """Record the start of local-only training; return the number of earlier attempts that crashed the process."""
         path = self._path(study, "trying")
-        text = read_if_there(path) or b""
-        before = int(text) if text.isdigit() else 0
-        open_folder(self._folder)
+        text = read_if_exists(path) or b""
+        crashes = int(text) if text.isdigit() else 0
+        prepare_directory(self._directory)
         try:
-            path.write_text(str(before + 1))  # not durable: it counts crashes of this process, not power losses
+            path.write_text(str(crashes + 1))  # not durable: it counts crashes of this process, not power losses
         except OSError as error:
             raise state_error("write", path, error) from error
-        return before
+        return crashes
 
-    def ends(self, study: StudyName) -> None:
+    def end_attempt(self, study: StudyName) -> None:
         """Record that local-only training stopped without a crash."""
         self._path(study, "trying").unlink(missing_ok=True)
 
-    def _path(self, study: StudyName, ending: str) -> Path:
-        return self._folder / f"{study}.{ending}"
+    def _path(self, study: StudyName, suffix: str) -> Path:
+        return self._directory / f"{study}.{suffix}"

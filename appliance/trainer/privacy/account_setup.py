@@ -6,12 +6,14 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
-from appliance.common.study import Study, problem_of
-from appliance.trainer.privacy.ledger import Account, Ledger
+from appliance.common.study import Study, find_study_error
+from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.task import Task
 
 
-def open_account(folder: Path, data: DataName, limit: float | None, study: Study, task: Task) -> Account | None:
+def open_account(
+    directory: Path, data: DataName, limit: float | None, study: Study, task: Task
+) -> PrivacyAccount | None:
     """Return a study's account in a dataset's ledger, or None if the study has no privacy budget.
 
     Args:
@@ -24,7 +26,7 @@ def open_account(folder: Path, data: DataName, limit: float | None, study: Study
     """
     if study.privacy.epsilon is None:
         return None
-    if problem := problem_of(study):  # a Byzantine member may have started it
+    if problem := find_study_error(study):  # a Byzantine member may have started it
         raise OperatorError(problem)
     if study.task.options.get("class_weights"):
         raise OperatorError(
@@ -40,13 +42,13 @@ def open_account(folder: Path, data: DataName, limit: float | None, study: Study
         raise OperatorError(
             f"the task {task.name} has a custom training loop (fit), which adds no noise; remove privacy.epsilon"
         )
-    return Account(Ledger(folder, data, limit), study, len(task.training), len(task.held_out))
+    return PrivacyAccount(Ledger(directory, data, limit), study, len(task.training), len(task.held_out))
 
 
-def require_apart(task: Task, network: nn.Module) -> None:
+def reject_batch_norm(task: Task, network: nn.Module) -> None:
     """Raise OperatorError if the network has BatchNorm, which mixes the samples of a batch."""
-    for name, part in network.named_modules():
-        if isinstance(part, nn.modules.batchnorm._BatchNorm):
+    for name, module in network.named_modules():
+        if isinstance(module, nn.modules.batchnorm._BatchNorm):
             raise OperatorError(
                 f"the task {task.name}: its network has BatchNorm ({name}), which mixes samples; with privacy.epsilon "
                 "use GroupNorm or LayerNorm"

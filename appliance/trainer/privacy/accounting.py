@@ -9,13 +9,13 @@ from msgspec import Struct
 
 from appliance.common.study import Study
 
-SIZES, COLUMNS, JUDGING = 0.01, 0.04, 0.1
+SIZES_FRACTION, COLUMNS_FRACTION, EVALUATION_FRACTION = 0.01, 0.04, 0.1
 """Budget fractions, in terms of 1 / sigma^2, for dataset sizes, column statistics and evaluation. Training gets the
 remainder."""
-_TOLD = SIZES + COLUMNS + JUDGING
-_LEAST_NOISE = 0.3
+_QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
+_MIN_NOISE_MULTIPLIER = 0.3
 """With a smaller noise multiplier, epsilon is too large to offer any protection."""
-_EXACT = 0.002
+_NOISE_TOLERANCE = 0.002
 """Tolerance of the search for the noise multiplier."""
 
 
@@ -42,16 +42,16 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     noise: float
 
     @property
-    def judging(self) -> float:
+    def evaluation_fraction(self) -> float:
         """The budget fraction for one evaluation. Each round's base model and the final model are evaluated.
 
         A study without training spends nearly the entire budget on its one evaluation.
         """
-        return JUDGING / (self.rounds + 1) if self.rounds else 1 - SIZES - COLUMNS
+        return EVALUATION_FRACTION / (self.rounds + 1) if self.rounds else 1 - SIZES_FRACTION - COLUMNS_FRACTION
 
-    def noise_of(self, share: float) -> float:
+    def sigma_for(self, fraction: float) -> float:
         """Return the sigma at which a query of sensitivity 1 spends this fraction of the budget."""
-        return self.whole / math.sqrt(share)
+        return self.whole / math.sqrt(fraction)
 
 
 class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
@@ -64,49 +64,55 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
 
     plan: PrivacyPlan
     rounds: int = 0
-    shares: float = SIZES
+    shares: float = SIZES_FRACTION
 
-    def with_more(self, rounds: int = 0, share: float = 0.0) -> "PrivacySpent | None":
+    def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> "PrivacySpent | None":
         """Return the total after an additional charge, or None if that exceeds the study's budget."""
-        rounds, shares = self.rounds + rounds, self.shares + share
-        most = _TOLD if self.plan.rounds else 1  # without training, queries may use the entire budget
-        is_planned = rounds <= self.plan.rounds and shares <= most * (1 + 1e-9)
-        return PrivacySpent(self.plan, rounds, shares) if is_planned else None
+        rounds, total_fraction = self.rounds + rounds, self.shares + fraction
+        limit = _QUERIES_FRACTION if self.plan.rounds else 1  # without training, queries may use the entire budget
+        is_within_budget = rounds <= self.plan.rounds and total_fraction <= limit * (1 + 1e-9)
+        return PrivacySpent(self.plan, rounds, total_fraction) if is_within_budget else None
 
     def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
         """Return what was spent since ``earlier``."""
         return PrivacySpent(self.plan, self.rounds - earlier.rounds, self.shares - earlier.shares)
 
 
-def whole_noise(study: Study) -> float:
+def full_budget_sigma(study: Study) -> float:
     """Return ``PrivacyPlan.whole`` of a study with a budget."""
     import dp_accounting  # noqa: PLC0415 - loads SciPy, which takes a second and which most trainers don't need
 
     return float(dp_accounting.get_sigma_gaussian(study.privacy.epsilon, study.privacy.delta))
 
 
-def plan_of(study: Study, whole: float, rows: int, cases: int) -> PrivacyPlan:
+def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size: int) -> PrivacyPlan:
     """Calibrate the noise multiplier so that the budget lasts through the last round. The sizes are the noisy ones."""
     from scipy.optimize import brentq  # noqa: PLC0415 - as above
 
     training, epsilon = study.training, study.privacy.epsilon or 0.0
-    rounds, steps = study.rounds.last or 0, training.epochs * max(1, round(rows / training.batch_size))
-    rate = min(1.0, training.batch_size / rows)
+    rounds, steps = study.rounds.last or 0, training.epochs * max(1, round(train_size / training.batch_size))
+    sample_rate = min(1.0, training.batch_size / train_size)
 
-    def plan(noise: float) -> PrivacyPlan:
-        return PrivacyPlan(study.privacy.delta, whole, rows, cases, rounds, steps, rate, noise)
+    def plan(noise_multiplier: float) -> PrivacyPlan:
+        return PrivacyPlan(
+            study.privacy.delta, sigma, train_size, validation_size, rounds, steps, sample_rate, noise_multiplier
+        )
 
-    def missing(noise: float) -> float:
-        return epsilon_of((PrivacySpent(plan(noise), rounds, _TOLD),)) - epsilon
+    def excess_epsilon(noise_multiplier: float) -> float:
+        return compute_epsilon((PrivacySpent(plan(noise_multiplier), rounds, _QUERIES_FRACTION),)) - epsilon
 
-    low = high = _LEAST_NOISE
-    while missing(high) > 0:
+    low = high = _MIN_NOISE_MULTIPLIER
+    while excess_epsilon(high) > 0:
         low, high = high, 2 * high
-    return plan(low if low == high else min(brentq(missing, low, high, xtol=_EXACT) + 2 * _EXACT, high))
+    return plan(
+        low
+        if low == high
+        else min(brentq(excess_epsilon, low, high, xtol=_NOISE_TOLERANCE) + 2 * _NOISE_TOLERANCE, high)
+    )
 
 
 @functools.lru_cache(maxsize=64)
-def epsilon_of(all_spent: tuple[PrivacySpent, ...], earlier: tuple[PrivacySpent, ...] = ()) -> float:
+def compute_epsilon(all_spent: tuple[PrivacySpent, ...], legacy: tuple[PrivacySpent, ...] = ()) -> float:
     """Return the composed epsilon of these studies at the smallest of their deltas, for adding or removing a sample.
 
     Args:
@@ -116,15 +122,15 @@ def epsilon_of(all_spent: tuple[PrivacySpent, ...], earlier: tuple[PrivacySpent,
     """
     from dp_accounting import NeighboringRelation  # noqa: PLC0415 - as above
 
-    delta = min(spent.plan.delta for spent in (*all_spent, *earlier))
-    if all_spent and earlier:
+    delta = min(spent.plan.delta for spent in (*all_spent, *legacy))
+    if all_spent and legacy:
         delta /= 2
-    return _composed(all_spent, NeighboringRelation.ADD_OR_REMOVE_ONE, delta) + _composed(
-        earlier, NeighboringRelation.REPLACE_ONE, delta
+    return _compose(all_spent, NeighboringRelation.ADD_OR_REMOVE_ONE, delta) + _compose(
+        legacy, NeighboringRelation.REPLACE_ONE, delta
     )
 
 
-def _composed(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) -> float:
+def _compose(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) -> float:
     from dp_accounting import pld  # noqa: PLC0415 - as above
 
     if not all_spent:
@@ -132,19 +138,19 @@ def _composed(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) 
     steps = sum(spent.rounds * spent.plan.steps for spent in all_spent)
     # The result is always an upper bound. A coarse discretization is fast, but very loose over many steps.
     accountant = pld.PLDAccountant(relation, min(max(2 / (steps + 1), 1e-4), 3e-3))
-    for event in _events(all_spent):
+    for event in _dp_events(all_spent):
         accountant.compose(event)
     return float(accountant.get_epsilon(delta))
 
 
-def _events(all_spent: Iterable[PrivacySpent]) -> list[Any]:
+def _dp_events(all_spent: Iterable[PrivacySpent]) -> list[Any]:
     import dp_accounting  # noqa: PLC0415 - as above
 
     events: list[Any] = []
     for spent in all_spent:
         plan = spent.plan
         if spent.shares > 0:
-            events.append(dp_accounting.GaussianDpEvent(plan.noise_of(spent.shares)))
+            events.append(dp_accounting.GaussianDpEvent(plan.sigma_for(spent.shares)))
         if spent.rounds:
             step = dp_accounting.PoissonSampledDpEvent(plan.rate, dp_accounting.GaussianDpEvent(plan.noise))
             events.append(dp_accounting.SelfComposedDpEvent(step, spent.rounds * plan.steps))

@@ -17,13 +17,20 @@ from msgspec.structs import replace
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, StudyName
 from appliance.common.study import Study
-from appliance.storage.files import open_folder, read_if_there, write_atomically
-from appliance.trainer.privacy.accounting import SIZES, PrivacyPlan, PrivacySpent, epsilon_of, plan_of, whole_noise
+from appliance.storage.files import prepare_directory, read_if_exists, write_atomically
+from appliance.trainer.privacy.accounting import (
+    SIZES_FRACTION,
+    PrivacyPlan,
+    PrivacySpent,
+    calibrate_plan,
+    compute_epsilon,
+    full_budget_sigma,
+)
 from appliance.trainer.privacy.secure_random import SecureRandom
 
-_NOTHING = 1e-12
+_MIN_FRACTION = 1e-12
 """Smaller budget fractions are rounding errors."""
-_DEALT_ONCE = "spent since each row is dealt out for itself"
+_STABLE_SPENT_KEY = "spent since each row is dealt out for itself"
 """A key in ``answers``, not a field: version 0.1 rejects unknown fields but preserves all keys. Never change it."""
 
 
@@ -42,44 +49,44 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Reject an entry whose ``stable_spent`` can't be decoded."""
-        _ = self.exact
+        _ = self.stable_spent
 
     @classmethod
     def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
         """Return the entry for a new study."""
         spent = PrivacySpent(plan)
-        return cls(study, spent, answers={_DEALT_ONCE: _encoded(spent)})
+        return cls(study, spent, answers={_STABLE_SPENT_KEY: _encode_spent(spent)})
 
     @property
-    def exact(self) -> PrivacySpent:
+    def stable_spent(self) -> PrivacySpent:
         """The part of ``spent`` that was charged under a stable train/validation split.
 
         The remainder is from version 0.1, which redrew a table's validation set whenever a row was added or removed.
         """
-        known = self.answers.get(_DEALT_ONCE)
-        rounds, shares = (0, 0.0) if known is None else msgspec.json.decode(known, type=tuple[int, float])
+        encoded = self.answers.get(_STABLE_SPENT_KEY)
+        rounds, shares = (0, 0.0) if encoded is None else msgspec.json.decode(encoded, type=tuple[int, float])
         return PrivacySpent(self.spent.plan, rounds, shares)
 
-    def with_more(self, rounds: int = 0, share: float = 0.0) -> Self | None:
+    def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> Self | None:
         """Return the entry after an additional charge, or None if that exceeds the study's budget."""
-        spent, exact = self.spent.with_more(rounds, share), self.exact
+        spent, stable = self.spent.with_charge(rounds, fraction), self.stable_spent
         if spent is None:
             return None
-        exact = replace(exact, rounds=exact.rounds + rounds, shares=exact.shares + share)
-        return replace(self, spent=spent, answers={**self.answers, _DEALT_ONCE: _encoded(exact)})
+        stable = replace(stable, rounds=stable.rounds + rounds, shares=stable.shares + fraction)
+        return replace(self, spent=spent, answers={**self.answers, _STABLE_SPENT_KEY: _encode_spent(stable)})
 
 
-def _encoded(exact: PrivacySpent) -> bytes:
-    return msgspec.json.encode((exact.rounds, exact.shares))
+def _encode_spent(stable: PrivacySpent) -> bytes:
+    return msgspec.json.encode((stable.rounds, stable.shares))
 
 
 class Ledger:
     """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use it."""
 
-    def __init__(self, folder: Path, data: DataName, limit: float | None) -> None:
+    def __init__(self, directory: Path, data: DataName, limit: float | None) -> None:
         """``limit`` is the maximum total epsilon over all studies, or None for no limit. Raises StateError."""
-        open_folder(folder)
-        self._path = folder / f"{data}.json"
+        prepare_directory(directory)
+        self._path = directory / f"{data}.json"
         self._data = data
         self._limit = limit
         self._entries = self._read()
@@ -94,12 +101,12 @@ class Ledger:
         write_atomically(self._path, msgspec.json.format(msgspec.json.encode(entries)))
         self._entries = entries
 
-    def refusal(self, study: Digest, entry: LedgerEntry) -> str:
+    def limit_violation(self, study: Digest, entry: LedgerEntry) -> str:
         """Return an error message if this entry would exceed the dataset's epsilon limit, otherwise an empty string."""
         if self._limit is None:
             return ""
-        others = (each for digest, each in self._entries.items() if digest != study)
-        epsilon = _epsilon_of(*others, entry)
+        others = (other for digest, other in self._entries.items() if digest != study)
+        epsilon = _total_epsilon(*others, entry)
         if epsilon <= self._limit:
             return ""
         return (
@@ -108,7 +115,7 @@ class Ledger:
         )
 
     def _read(self) -> dict[Digest, LedgerEntry]:
-        content = read_if_there(self._path)
+        content = read_if_exists(self._path)
         try:
             return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -116,17 +123,17 @@ class Ledger:
             raise StateError(f"{self._path} is damaged ({error}); restore it from a backup") from None
 
 
-def _epsilon_of(*entries: LedgerEntry) -> float:
-    exact = [entry.exact for entry in entries]
-    earlier = [entry.spent.since(part) for entry, part in zip(entries, exact, strict=True)]
-    return epsilon_of(tuple(filter(_is_some, exact)), tuple(filter(_is_some, earlier)))
+def _total_epsilon(*entries: LedgerEntry) -> float:
+    stable = [entry.stable_spent for entry in entries]
+    legacy = [entry.spent.since(stable_part) for entry, stable_part in zip(entries, stable, strict=True)]
+    return compute_epsilon(tuple(filter(_is_nonzero, stable)), tuple(filter(_is_nonzero, legacy)))
 
 
-def _is_some(spent: PrivacySpent) -> bool:
-    return spent.rounds > 0 or spent.shares > _NOTHING
+def _is_nonzero(spent: PrivacySpent) -> bool:
+    return spent.rounds > 0 or spent.shares > _MIN_FRACTION
 
 
-class Account:
+class PrivacyAccount:
     """Charges one study's releases to a ledger.
 
     Attributes:
@@ -138,25 +145,27 @@ class Account:
         self,
         ledger: Ledger,
         study: Study,
-        rows: int,
-        cases: int,
-        chance: SecureRandom = SecureRandom(),  # noqa: B008 - has no state
+        train_size: int,
+        validation_size: int,
+        rng: SecureRandom = SecureRandom(),  # noqa: B008 - has no state
     ) -> None:
         """Open the account. A new account first pays for the noisy sizes of the training and validation sets.
 
         Raises PrivacyError if the data set's limit is already reached, and StateError.
         """
-        self.chance = chance
+        self.rng = rng
         self._ledger = ledger
         self._study = study
         entry = ledger.get(study.digest)
         if entry is None:
-            whole = whole_noise(study)
-            noise = chance.normal(2) * (whole / SIZES**0.5)
-            told = [max(1, count + round(more)) for count, more in zip((rows, cases), noise, strict=True)]
-            entry = LedgerEntry.new(study.name, plan_of(study, whole, *told))
-            if refusal := ledger.refusal(study.digest, entry):
-                raise PrivacyError(refusal)
+            sigma = full_budget_sigma(study)
+            noise = rng.normal(2) * (sigma / SIZES_FRACTION**0.5)
+            noisy_sizes = [
+                max(1, count + round(error)) for count, error in zip((train_size, validation_size), noise, strict=True)
+            ]
+            entry = LedgerEntry.new(study.name, calibrate_plan(study, sigma, *noisy_sizes))
+            if violation := ledger.limit_violation(study.digest, entry):
+                raise PrivacyError(violation)
             ledger.put(study.digest, entry)
         self._entry = entry
         self.plan: PrivacyPlan = entry.spent.plan
@@ -164,46 +173,46 @@ class Account:
     @property
     def epsilon(self) -> float:
         """The epsilon that the study has spent here so far."""
-        return _epsilon_of(self._entry)
+        return _total_epsilon(self._entry)
 
-    def require_round(self) -> None:
+    def check_round_budget(self) -> None:
         """Raise PrivacyError if the remaining budget does not cover another round."""
-        self._after_round()
+        self._entry_after_round()
 
-    def pay_round(self, weights: Digest) -> None:
+    def charge_round(self, weights: Digest) -> None:
         """Charge one round for releasing these weights. Releasing the same weights again is free.
 
         Raises PrivacyError if the remaining budget is insufficient, and StateError.
         """
         if weights != self._entry.handed_in:
-            self._put(replace(self._after_round(), handed_in=weights))
+            self._save(replace(self._entry_after_round(), handed_in=weights))
 
-    def answer(self, question: str, share: float, make: Callable[[], bytes]) -> bytes | None:
+    def query(self, key: str, fraction: float, compute: Callable[[], bytes]) -> bytes | None:
         """Return the cached result of a noisy query, or compute it and charge a fraction of the budget.
 
         Returns None if the remaining budget is insufficient. Raises StateError.
         """
-        known = self._entry.answers.get(question)
-        entry = self._entry.with_more(share=share)
-        if known is not None or entry is None:
-            return known
-        answer = make()
-        if self._ledger.refusal(self._study.digest, entry):
+        cached = self._entry.answers.get(key)
+        entry = self._entry.with_charge(fraction=fraction)
+        if cached is not None or entry is None:
+            return cached
+        result = compute()
+        if self._ledger.limit_violation(self._study.digest, entry):
             return None
-        self._put(replace(entry, answers={**entry.answers, question: answer}))
-        return answer
+        self._save(replace(entry, answers={**entry.answers, key: result}))
+        return result
 
-    def _after_round(self) -> LedgerEntry:
-        entry = self._entry.with_more(rounds=1)
+    def _entry_after_round(self) -> LedgerEntry:
+        entry = self._entry.with_charge(rounds=1)
         if entry is None:
             raise PrivacyError(
                 f"the study {self._study.name} has spent its privacy budget here: all {self.plan.rounds} rounds are "
                 "trained; to continue, start another study"
             )
-        if refusal := self._ledger.refusal(self._study.digest, entry):
-            raise PrivacyError(refusal)
+        if violation := self._ledger.limit_violation(self._study.digest, entry):
+            raise PrivacyError(violation)
         return entry
 
-    def _put(self, entry: LedgerEntry) -> None:
+    def _save(self, entry: LedgerEntry) -> None:
         self._ledger.put(self._study.digest, entry)
         self._entry = entry

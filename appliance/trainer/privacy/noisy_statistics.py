@@ -11,27 +11,27 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from appliance.aggregation.column_statistics import LEAST_ROWS, ColumnSums
+from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.trainer.evaluation import Evaluator
-from appliance.trainer.privacy.accounting import COLUMNS, PrivacyPlan
+from appliance.trainer.privacy.accounting import COLUMNS_FRACTION, PrivacyPlan
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Task
 
-_MOST_LOSS = 5.0
+_MAX_LOSS = 5.0
 """Clipping bound for a sample's absolute loss. For reference, guessing among ten classes gives a loss of 2.3."""
-_RIGHT = 0.8
+_ACCURACY_FRACTION = 0.8
 """Fraction of an evaluation's budget for the number of correct predictions, by which models are compared. The loss gets
 the remainder."""
-_MOST_NOISE = 0.05
+_MAX_RELATIVE_NOISE = 0.05
 """Limit on sigma relative to the size of the validation set. Above it, the site reports no evaluation statistics."""
-_MILLION = 1_000_000
-_TAIL = 0.05
-_SPREADS = 3.29
+_FIXED_POINT_SCALE = 1_000_000
+_TAIL_PROBABILITY = 0.05
+_QUANTILE_RANGE_STDS = 3.29
 """Standard deviations between the 5 % and the 95 % quantile of a normal distribution."""
-_STEPS = 20
+_SEARCH_STEPS = 20
 """Steps of the binary search for a quantile, enough for three significant digits."""
-_FARTHEST = 2.0**57
+_SEARCH_BOUND = 2.0**57
 """Bound on the absolute value of a quantile."""
 
 
@@ -44,38 +44,40 @@ class PerSampleEvaluator(Evaluator):
 
     def __init__(self, task: Task, device: torch.device, threads: int, batch_size: int) -> None:
         super().__init__(task, device, threads, batch_size)
-        self.none = Counts.none(0)
+        self.empty = Counts.none(0)
         _, targets = next(iter(task.held_out.batches([torch.zeros(1, dtype=torch.int64)])))
-        self.has_right = type(task).right is not Task.right or not targets.is_floating_point()
+        self.has_accuracy = type(task).right is not Task.right or not targets.is_floating_point()
 
-    def counted(self, outputs: Tensor, targets: Tensor) -> Counts:
-        rows = [(outputs[place : place + 1], targets[place : place + 1]) for place in range(len(targets))]
-        right = sum(min(max(self._task.right(*row), 0), 1) for row in rows)
-        losses = np.array([self._task.loss(*row).item() for row in rows])
-        loss = np.nan_to_num(losses, nan=_MOST_LOSS).clip(-_MOST_LOSS, _MOST_LOSS).mean()
-        return Counts.of(len(rows), right, float(loss))
+    def score_batch(self, outputs: Tensor, targets: Tensor) -> Counts:
+        samples = [(outputs[index : index + 1], targets[index : index + 1]) for index in range(len(targets))]
+        correct = sum(min(max(self._task.right(*sample), 0), 1) for sample in samples)
+        losses = np.array([self._task.loss(*sample).item() for sample in samples])
+        loss = np.nan_to_num(losses, nan=_MAX_LOSS).clip(-_MAX_LOSS, _MAX_LOSS).mean()
+        return Counts.of(len(samples), correct, float(loss))
 
 
-def tells_quality(plan: PrivacyPlan) -> bool:
+def can_report_evaluation(plan: PrivacyPlan) -> bool:
     """Return whether the validation set is large enough for a noisy evaluation to be meaningful."""
-    return plan.noise_of(_RIGHT * plan.judging) <= _MOST_NOISE * plan.cases
+    return plan.sigma_for(_ACCURACY_FRACTION * plan.evaluation_fraction) <= _MAX_RELATIVE_NOISE * plan.cases
 
 
-def with_noise(counts: Counts, plan: PrivacyPlan, chance: SecureRandom, *, has_right: bool = True) -> Counts:
+def privatize_counts(counts: Counts, plan: PrivacyPlan, rng: SecureRandom, *, has_accuracy: bool = True) -> Counts:
     """Add noise to the statistics of a ``PerSampleEvaluator``. Costs ``plan.evaluation_fraction`` of the budget.
 
     If ``has_accuracy`` is false, as in regression, the correct count stays 0, so noise is not mistaken for accuracy.
     """
-    shares = (_RIGHT, 1 - _RIGHT) if has_right else (1.0, 1.0)  # without accuracy, only the loss is released
-    right, loss = chance.normal(2) * [plan.noise_of(share * plan.judging) for share in shares]
-    noisy = min(max(counts.right + round(right), 0), plan.cases) if has_right else 0
-    most = round(_MOST_LOSS * _MILLION * plan.cases)
-    total = min(max(counts.loss + round(loss * _MOST_LOSS * _MILLION), -most), most)
-    return Counts.of(plan.cases, noisy, total / _MILLION / plan.cases)
+    fractions = (
+        (_ACCURACY_FRACTION, 1 - _ACCURACY_FRACTION) if has_accuracy else (1.0, 1.0)
+    )  # without accuracy, only the loss is released
+    correct, loss = rng.normal(2) * [plan.sigma_for(fraction * plan.evaluation_fraction) for fraction in fractions]
+    noisy_correct = min(max(counts.right + round(correct), 0), plan.cases) if has_accuracy else 0
+    max_total = round(_MAX_LOSS * _FIXED_POINT_SCALE * plan.cases)
+    total = min(max(counts.loss + round(loss * _MAX_LOSS * _FIXED_POINT_SCALE), -max_total), max_total)
+    return Counts.of(plan.cases, noisy_correct, total / _FIXED_POINT_SCALE / plan.cases)
 
 
-def described(
-    table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, ends: tuple[float, float] | None = None
+def private_column_sums(
+    table: NDArray[np.floating], plan: PrivacyPlan, rng: SecureRandom, bounds: tuple[float, float] | None = None
 ) -> ColumnSums:
     """Return synthetic column sums that approximate each mean and standard deviation of a table [rows, columns].
 
@@ -83,76 +85,82 @@ def described(
 
     ``bounds`` are the minimum and maximum of the last column, which must have no missing values; None if unknown.
     """
-    if ends is None:
-        return _searched(table, plan, chance, COLUMNS)
-    last = _bounded(table[:, -1], ends, plan, chance, COLUMNS / 2)
-    return ColumnSums(_searched(table[:, :-1], plan, chance, COLUMNS / 2).columns + last.columns)
+    if bounds is None:
+        return _estimate_from_quantiles(table, plan, rng, COLUMNS_FRACTION)
+    last = _estimate_bounded(table[:, -1], bounds, plan, rng, COLUMNS_FRACTION / 2)
+    return ColumnSums(_estimate_from_quantiles(table[:, :-1], plan, rng, COLUMNS_FRACTION / 2).columns + last.columns)
 
 
-def _bounded(
-    values: NDArray[np.floating], ends: tuple[float, float], plan: PrivacyPlan, chance: SecureRandom, share: float
+def _estimate_bounded(
+    values: NDArray[np.floating], bounds: tuple[float, float], plan: PrivacyPlan, rng: SecureRandom, fraction: float
 ) -> ColumnSums:
     """Estimate mean and standard deviation from noisy sums of the values and their squares, each of sensitivity 1."""
-    middle, half = sum(ends) / 2, (ends[1] - ends[0]) / 2
-    scaled = ((values.astype(np.float64) - middle) / half).clip(-1, 1)
-    noise = plan.noise_of(share) * math.sqrt(2)
+    middle, half_width = sum(bounds) / 2, (bounds[1] - bounds[0]) / 2
+    scaled = ((values.astype(np.float64) - middle) / half_width).clip(-1, 1)
+    sigma = plan.sigma_for(fraction) * math.sqrt(2)
     sums = np.array([scaled.sum(), np.square(scaled).sum()])
     # Rounded to a fixed grid, as in ``DpSgdLoop``.
-    total, squares = (np.rint(_MILLION * sums) + np.rint(_MILLION * noise * chance.normal(2))) / _MILLION
+    total, squares = (
+        np.rint(_FIXED_POINT_SCALE * sums) + np.rint(_FIXED_POINT_SCALE * sigma * rng.normal(2))
+    ) / _FIXED_POINT_SCALE
     mean = min(max(total / plan.rows, -1.0), 1.0)
-    spread = math.sqrt(min(max(squares / plan.rows - mean**2, noise / plan.rows), 1.0))  # floored at the noise level
-    told = np.array([[middle + half * mean], [half * spread], [plan.rows]])
-    return _made_up(told[0], told[1], told[2], plan)
+    std = math.sqrt(min(max(squares / plan.rows - mean**2, sigma / plan.rows), 1.0))  # floored at the noise level
+    estimate = np.array([[middle + half_width * mean], [half_width * std], [plan.rows]])
+    return _synthetic_sums(estimate[0], estimate[1], estimate[2], plan)
 
 
-def _searched(table: NDArray[np.floating], plan: PrivacyPlan, chance: SecureRandom, share: float) -> ColumnSums:
+def _estimate_from_quantiles(
+    table: NDArray[np.floating], plan: PrivacyPlan, rng: SecureRandom, fraction: float
+) -> ColumnSums:
     """Estimate each column's mean and standard deviation from its 5% and 95% quantiles.
 
     A sum of unbounded values has unbounded sensitivity. The quantiles are found by binary search over noisy counts
     instead, which have sensitivity 1.
     """
-    known, order = np.isfinite(table), _order_of(table)
-    noise = plan.noise_of(share) * math.sqrt(table.shape[1] * (1 + 2 * _STEPS))
+    is_present, ordinals = np.isfinite(table), _to_ordinals(table)
+    sigma = plan.sigma_for(fraction) * math.sqrt(table.shape[1] * (1 + 2 * _SEARCH_STEPS))
 
-    def count(chosen: NDArray[np.bool_]) -> NDArray[np.float64]:
-        return np.asarray((chosen & known).sum(0) + np.rint(chance.normal(table.shape[1]) * noise), np.float64)
+    def count(mask: NDArray[np.bool_]) -> NDArray[np.float64]:
+        return np.asarray((mask & is_present).sum(0) + np.rint(rng.normal(table.shape[1]) * sigma), np.float64)
 
-    values = count(known)
-    low, high = (_point(order, count, tail * values) for tail in (_TAIL, 1 - _TAIL))
-    return _made_up((low + high) / 2, np.maximum(high - low, 0) / _SPREADS, values, plan)
+    value_counts = count(is_present)
+    low, high = (
+        _noisy_quantile(ordinals, count, tail * value_counts) for tail in (_TAIL_PROBABILITY, 1 - _TAIL_PROBABILITY)
+    )
+    return _synthetic_sums((low + high) / 2, np.maximum(high - low, 0) / _QUANTILE_RANGE_STDS, value_counts, plan)
 
 
-def _made_up(
-    middle: NDArray[np.float64], spread: NDArray[np.float64], values: NDArray[np.float64], plan: PrivacyPlan
+def _synthetic_sums(
+    mean: NDArray[np.float64], std: NDArray[np.float64], value_counts: NDArray[np.float64], plan: PrivacyPlan
 ) -> ColumnSums:
     """Return the sums of synthetic columns with the given means, standard deviations and value counts."""
-    ten = ColumnSums.of(np.stack([middle - spread, middle + spread] * (LEAST_ROWS // 2))).columns
+    block_sums = ColumnSums.from_table(np.stack([mean - std, mean + std] * (MIN_ROWS // 2))).columns
     return ColumnSums(
         tuple(
-            (LEAST_ROWS * tens, max(plan.rows - LEAST_ROWS * tens, 0), total * tens, squares * tens)
-            for tens, (_, _, total, squares) in zip(
-                (values.clip(0) // LEAST_ROWS).astype(int).tolist(), ten, strict=True
+            (MIN_ROWS * blocks, max(plan.rows - MIN_ROWS * blocks, 0), total * blocks, squares * blocks)
+            for blocks, (_, _, total, squares) in zip(
+                (value_counts.clip(0) // MIN_ROWS).astype(int).tolist(), block_sums, strict=True
             )
         )
     )
 
 
-def _point(
-    order: NDArray[np.int64], count: Callable[[NDArray[np.bool_]], NDArray[np.float64]], wanted: NDArray[np.float64]
+def _noisy_quantile(
+    ordinals: NDArray[np.int64], count: Callable[[NDArray[np.bool_]], NDArray[np.float64]], rank: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     """Return, for each column, the threshold that has ``rank`` values below it according to the noisy ``count``."""
-    high = np.full(order.shape[1], _order_of(np.float32(_FARTHEST)))
+    high = np.full(ordinals.shape[1], _to_ordinals(np.float32(_SEARCH_BOUND)))
     low = -high
-    for _ in range(_STEPS):
+    for _ in range(_SEARCH_STEPS):
         middle = (low + high) // 2
-        is_below = count(order <= middle) < wanted
+        is_below = count(ordinals <= middle) < rank
         low, high = np.where(is_below, middle, low), np.where(is_below, high, middle)
-    found: NDArray[np.float64] = np.sign(high) * np.abs(high).astype(np.int32).view(np.float32)
-    return found
+    quantiles: NDArray[np.float64] = np.sign(high) * np.abs(high).astype(np.int32).view(np.float32)
+    return quantiles
 
 
-def _order_of(numbers: NDArray[np.floating] | np.float32) -> NDArray[np.int64]:
+def _to_ordinals(values: NDArray[np.floating] | np.float32) -> NDArray[np.int64]:
     """Map floats to integers, preserving their order. Half of the integer range represents [-1, 1]."""
-    bits = np.asarray(numbers, np.float32).view(np.int32).astype(np.int64)
-    order: NDArray[np.int64] = np.where(bits < 0, -(bits & 0x7FFFFFFF), bits)
-    return order
+    bits = np.asarray(values, np.float32).view(np.int32).astype(np.int64)
+    ordinals: NDArray[np.int64] = np.where(bits < 0, -(bits & 0x7FFFFFFF), bits)
+    return ordinals

@@ -10,16 +10,16 @@ import numpy as np
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.task import TabularTask
-from appliance.trainer.tabular.tree_model import DEPTH, packed
+from appliance.trainer.tabular.tree_model import MAX_DEPTH, serialize_trees
 
-_MOST_ROUNDS = 300
-_MOST_TREES = 3000
+_MAX_ROUNDS = 300
+_MAX_TREES = 3000
 """Limit on the total number of trees. Each boosting round adds one per class."""
 _PATIENCE = 10
 """Early stopping: the number of boosting rounds without improvement in validation loss."""
-_FEWEST = 10
-_LISTEN_S = 0.05
-_CURE = "install LightGBM with: pip install 'p2pfl-node[trees]'"
+_MIN_SAMPLES_LEAF = 10
+_POLL_INTERVAL_S = 0.05
+_INSTALL_HINT = "install LightGBM with: pip install 'p2pfl-node[trees]'"
 
 
 def is_available() -> bool:
@@ -27,7 +27,7 @@ def is_available() -> bool:
     return importlib.util.find_spec("lightgbm") is not None
 
 
-def grow(task: TabularTask, *, seed: int, threads: int, heard: Callable[[], bool]) -> bytes | None:
+def fit_trees(task: TabularTask, *, seed: int, threads: int, should_stop: Callable[[], bool]) -> bytes | None:
     """Fit trees with early stopping on the validation set, and return them serialized for ``tree_model.load_trees``.
 
     Accepts any training set. An absent class gets a pseudo-count of 0.5. If nothing can be learned, as from ten samples
@@ -44,40 +44,40 @@ def grow(task: TabularTask, *, seed: int, threads: int, heard: Callable[[], bool
     stop = Event()
     pool = ThreadPoolExecutor(1, "trees")
     try:
-        growing = pool.submit(_grow, task, seed, threads, stop)
-        while not wait([growing], _LISTEN_S).done:
-            if heard():
+        future = pool.submit(_fit, task, seed, threads, stop)
+        while not wait([future], _POLL_INTERVAL_S).done:
+            if should_stop():
                 return None
-        return growing.result()
+        return future.result()
     finally:
         stop.set()
         pool.shutdown(wait=False)
 
 
-def _grow(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
+def _fit(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
     try:
         import lightgbm  # noqa: PLC0415 - optional, and takes a second
     except ImportError:
-        raise OperatorError(f"trees need LightGBM, which is not installed: {_CURE}") from None
+        raise OperatorError(f"trees need LightGBM, which is not installed: {_INSTALL_HINT}") from None
     except OSError as error:  # libgomp, a system library, is missing
         raise OperatorError(f"LightGBM can't be loaded ({error}); install the system package libgomp") from None
 
-    def listen(_: object) -> None:
+    def check_stop(_: object) -> None:
         if stop.is_set():
             raise InterruptedError
 
     features, targets = task.training.features.numpy(), task.training.targets.numpy()
-    shares = (np.bincount(targets, minlength=task.classes) + 0.5) / (len(targets) + 0.5 * task.classes)
-    base = np.log(shares)
-    if len(targets) < 2 * _FEWEST:
-        return packed({"tree_info": []}, base, features.shape[1])
-    settings: dict[str, Any] = {
+    priors = (np.bincount(targets, minlength=task.classes) + 0.5) / (len(targets) + 0.5 * task.classes)
+    base_logits = np.log(priors)
+    if len(targets) < 2 * _MIN_SAMPLES_LEAF:
+        return serialize_trees({"tree_info": []}, base_logits, features.shape[1])
+    params: dict[str, Any] = {
         "objective": "binary" if task.classes == 2 else "multiclass",
         "num_class": 1 if task.classes == 2 else task.classes,
         "learning_rate": 0.07,
         "num_leaves": 7 if len(targets) < 2000 else 15,
-        "max_depth": DEPTH,
-        "min_data_in_leaf": _FEWEST,
+        "max_depth": MAX_DEPTH,
+        "min_data_in_leaf": _MIN_SAMPLES_LEAF,
         "min_data_per_group": 10,
         "lambda_l2": 1.0,
         # Subsample rows per tree and columns per split. This helps most on datasets of about a hundred rows.
@@ -91,20 +91,20 @@ def _grow(task: TabularTask, seed: int, threads: int, stop: Event) -> bytes:
         "verbosity": -1,
     }
 
-    def rows(features: Any, targets: Any, reference: Any = None) -> Any:
-        start = base[1] - base[0] if task.classes == 2 else base
+    def make_dataset(features: Any, targets: Any, reference: Any = None) -> Any:
+        init_score = base_logits[1] - base_logits[0] if task.classes == 2 else base_logits
         return lightgbm.Dataset(
             features,
             targets,
             reference=reference,
-            init_score=np.full((len(targets), *start.shape), start),
-            categorical_feature=list(range(task.numbers, features.shape[1])),
-            params=settings,
+            init_score=np.full((len(targets), *init_score.shape), init_score),
+            categorical_feature=list(range(task.num_numeric, features.shape[1])),
+            params=params,
         )
 
-    training = rows(features, targets)
-    judged = rows(task.held_out.features.numpy(), task.held_out.targets.numpy(), training)
-    enough = lightgbm.early_stopping(_PATIENCE, verbose=False)
-    rounds = min(_MOST_ROUNDS, _MOST_TREES // task.classes)
-    grown = lightgbm.train(settings, training, rounds, valid_sets=[judged], callbacks=[listen, enough])
-    return packed(grown.dump_model(), base, features.shape[1])
+    training = make_dataset(features, targets)
+    validation = make_dataset(task.held_out.features.numpy(), task.held_out.targets.numpy(), training)
+    early_stopping = lightgbm.early_stopping(_PATIENCE, verbose=False)
+    rounds = min(_MAX_ROUNDS, _MAX_TREES // task.classes)
+    booster = lightgbm.train(params, training, rounds, valid_sets=[validation], callbacks=[check_stop, early_stopping])
+    return serialize_trees(booster.dump_model(), base_logits, features.shape[1])

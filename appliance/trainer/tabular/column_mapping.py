@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 
 from appliance.common.settings import Data
-from appliance.trainer.tabular.value_matching import plain
+from appliance.trainer.tabular.value_matching import normalize_value
 
 
 class ColumnMapping:
@@ -14,21 +14,22 @@ class ColumnMapping:
     def __init__(self, data: Data | None = None) -> None:
         columns = {} if data is None or data.columns is UNSET else data.columns
         values = {} if data is None or data.values is UNSET else data.values
-        self._columns = {plain(name): own for name, own in columns.items()}
-        self._studies = {plain(str(own)): name for name, own in columns.items() if own}
+        self._site_names = {normalize_value(name): local for name, local in columns.items()}
+        self._study_names = {normalize_value(str(local)): name for name, local in columns.items() if local}
         self._values = {
-            plain(name): {plain(own): str(meant) for own, meant in codes.items()} for name, codes in values.items()
+            normalize_value(name): {normalize_value(local): str(study_value) for local, study_value in codes.items()}
+            for name, codes in values.items()
         }
 
-    def own(self, column: str) -> str | None:
+    def site_name(self, column: str) -> str | None:
         """Return this site's name for a study column, or None if node.toml declares the column absent."""
-        own = self._columns.get(plain(column), column)
-        return str(own) if own else None
+        local = self._site_names.get(normalize_value(column), column)
+        return str(local) if local else None
 
-    def study(self, own: str) -> str:
+    def study_name(self, local: str) -> str:
         """Return the study's name for a column of this site."""
-        return self._studies.get(plain(own), own)
+        return self._study_names.get(normalize_value(local), local)
 
-    def values(self, column: str) -> Mapping[str, str]:
+    def value_map(self, column: str) -> Mapping[str, str]:
         """Return the mapping from this site's normalized codes in a column to the study's values."""
-        return self._values.get(plain(column), {})
+        return self._values.get(normalize_value(column), {})

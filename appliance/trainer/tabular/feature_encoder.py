@@ -11,13 +11,13 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.options import Options, parse
-from appliance.trainer.tabular.table import NumbersError, Table
-from appliance.trainer.tabular.value_matching import is_unknown, plain
+from appliance.trainer.tabular.options import Options
+from appliance.trainer.tabular.table import NumericColumnError, Table
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
-__all__ = ["Encoder", "Options", "parse", "rows_of", "table_of"]
+__all__ = ["Encoder", "Options", "feature_matrix", "read_table"]
 
-_FARTHEST = 10.0
+_MAX_Z_SCORE = 10.0
 """Standardized values are clipped to this bound, so that a single outlier can't dominate."""
 
 
@@ -35,16 +35,16 @@ class Encoder(nn.Module):
     def __init__(self, options: Options) -> None:
         super().__init__()
         self._numbers = len(options.numbers)
-        places: list[int] = []
+        indices: list[int] = []
         codes: list[int] = []
-        for place, wanted in enumerate(options.categories.values(), start=self._numbers):
-            count = wanted if isinstance(wanted, int) else len(wanted) + 1  # one more for all other values
-            places += [place] * count
+        for index, vocabulary in enumerate(options.categories.values(), start=self._numbers):
+            count = vocabulary if isinstance(vocabulary, int) else len(vocabulary) + 1  # one more for all other values
+            indices += [index] * count
             codes += range(1, count + 1)
         self.pooled = nn.Buffer(torch.zeros(4, 2 * self._numbers + (not options.classes)))
-        self._places = nn.Buffer(torch.tensor(places, dtype=torch.int64), persistent=False)
+        self._places = nn.Buffer(torch.tensor(indices, dtype=torch.int64), persistent=False)
         self._codes = nn.Buffer(torch.tensor(codes, dtype=torch.float32), persistent=False)
-        self.width = 3 * self._numbers + len(places)
+        self.width = 3 * self._numbers + len(indices)
 
     def numbers(self, rows: Tensor) -> Tensor:
         """Return the numeric features and their signed logarithms. For amounts and durations, both are useful."""
@@ -54,47 +54,51 @@ class Encoder(nn.Module):
     @property
     def label(self) -> Tensor:
         """The mean and standard deviation of the regression target."""
-        mean, spread = self.pooled[2:, -1]
-        return torch.stack([mean, torch.where(spread > 0, spread, 1.0)])
+        mean, std = self.pooled[2:, -1]
+        return torch.stack([mean, torch.where(std > 0, std, 1.0)])
 
     def forward(self, rows: Tensor) -> Tensor:
         """Return the standardized numeric features, their missing-value indicators, and the one-hot categories."""
-        _, _, mean, spread = self.pooled[:, : 2 * self._numbers]
-        scaled = (self.numbers(rows) - mean) / torch.where(spread > 0, spread, 1.0)
+        _, _, mean, std = self.pooled[:, : 2 * self._numbers]
+        scaled = (self.numbers(rows) - mean) / torch.where(std > 0, std, 1.0)
         missing = torch.isnan(scaled)
-        scaled = torch.where(missing, 0.0, scaled.clamp(-_FARTHEST, _FARTHEST))
-        chosen = rows[:, self._places] == self._codes
-        return torch.cat([scaled, missing[:, : self._numbers].float(), chosen.float()], dim=1)
+        scaled = torch.where(missing, 0.0, scaled.clamp(-_MAX_Z_SCORE, _MAX_Z_SCORE))
+        one_hot = rows[:, self._places] == self._codes
+        return torch.cat([scaled, missing[:, : self._numbers].float(), one_hot.float()], dim=1)
 
 
-def table_of(path: Path, options: Options, naming: ColumnMapping | None) -> Table:
+def read_table(path: Path, options: Options, mapping: ColumnMapping | None) -> Table:
     """Read a study's feature columns and label column. Raises OperatorError."""
     if options.classes:
-        return Table(path, options.numbers, [options.label, *options.categories], naming)
+        return Table(path, options.numbers, [options.label, *options.categories], mapping)
     try:
-        return Table(path, [*options.numbers, options.label], [*options.categories], naming)
-    except NumbersError as error:
+        return Table(path, [*options.numbers, options.label], [*options.categories], mapping)
+    except NumericColumnError as error:
         if error.name != options.label:
             raise
-        advice = "If the labels are classes, the study must list them: classes = [...] in task.options"
-        raise OperatorError(f"{error}. {advice}") from None
+        remedy = "If the labels are classes, the study must list them: classes = [...] in task.options"
+        raise OperatorError(f"{error}. {remedy}") from None
 
 
-def rows_of(table: Table, options: Options) -> NDArray[np.float32]:
+def feature_matrix(table: Table, options: Options) -> NDArray[np.float32]:
     """Return a table's feature matrix, in the input format of ``Encoder``."""
-    found = np.empty((table.rows, len(options.numbers) + len(options.categories)), np.float32)
-    for place, name in enumerate(options.numbers):
-        found[:, place] = table.numbers(name)
-    for place, (name, wanted) in enumerate(options.categories.items(), start=len(options.numbers)):
-        found[:, place] = _codes(*table.texts(name, () if isinstance(wanted, int) else wanted), wanted)
-    return found
+    matrix = np.empty((table.num_rows, len(options.numbers) + len(options.categories)), np.float32)
+    for index, name in enumerate(options.numbers):
+        matrix[:, index] = table.numeric_column(name)
+    for index, (name, vocabulary) in enumerate(options.categories.items(), start=len(options.numbers)):
+        matrix[:, index] = _category_codes(
+            *table.categorical_column(name, () if isinstance(vocabulary, int) else vocabulary), vocabulary
+        )
+    return matrix
 
 
-def _codes(values: Sequence[str], places: NDArray[np.int64], wanted: Sequence[str] | int) -> NDArray[np.float32]:
+def _category_codes(
+    values: Sequence[str], indices: NDArray[np.int64], vocabulary: Sequence[str] | int
+) -> NDArray[np.float32]:
     """Return each row's category code: 0 if missing, otherwise from 1. Values listed by the study are never missing."""
-    if isinstance(wanted, int):
-        codes = [0 if is_unknown(value) else 1 + zlib.crc32(value.encode()) % wanted for value in values]
+    if isinstance(vocabulary, int):
+        codes = [0 if is_missing(value) else 1 + zlib.crc32(value.encode()) % vocabulary for value in values]
     else:
-        known = {plain(value): code for code, value in enumerate(wanted, start=1)}
-        codes = [known.get(value, 0 if is_unknown(value) else len(wanted) + 1) for value in values]
-    return np.array(codes, np.float32)[places]
+        code_by_value = {normalize_value(value): code for code, value in enumerate(vocabulary, start=1)}
+        codes = [code_by_value.get(value, 0 if is_missing(value) else len(vocabulary) + 1) for value in values]
+    return np.array(codes, np.float32)[indices]

@@ -10,22 +10,22 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.feature_encoder import table_of
-from appliance.trainer.tabular.options import Options, parse
+from appliance.trainer.tabular.feature_encoder import read_table
+from appliance.trainer.tabular.options import Options, parse_options
 from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_unknown, plain
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
-_EXAMPLES = 3
-_LONGEST = 30
+_MAX_EXAMPLES = 3
+_MAX_VALUE_CHARS = 30
 """Values in reports are truncated to this many characters."""
-_MOST_LINES = 20
-_FEW = 2
+_MAX_LINES = 20
+_MAX_CLASS_LIKE_VALUES = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Match:
+class ColumnMatch:
     """The result of checking one column against the study's schema.
 
     Attributes:
@@ -39,88 +39,95 @@ class Match:
     column: str
     rows: int
     matching: int
-    others: tuple[tuple[str, int], ...] = ()
+    unexpected: tuple[tuple[str, int], ...] = ()
     listed: tuple[str, ...] = ()
-    is_here: bool = True
+    is_present: bool = True
 
     @property
     def is_poor(self) -> bool:
         """Whether the column is present, but its usable values do not outnumber the unexpected ones."""
-        return self.is_here and self.matching <= sum(count for _, count in self.others)
+        return self.is_present and self.matching <= sum(count for _, count in self.unexpected)
 
     def __str__(self) -> str:
-        if not self.is_here:
-            return f"{shown(self.column)}: declared absent in node.toml"
-        text = f"{shown(self.column)}: {self.matching} of {self.rows} rows match"
-        unknown = sum(count for _, count in self.others)
-        if unknown:
-            text += (
-                f", {unknown} have other values: {_some(f'{_short(value)} ({count})' for value, count in self.others)}"
-            )
-        if missing := self.rows - self.matching - unknown:
+        if not self.is_present:
+            return f"{escape_unprintable(self.column)}: declared absent in node.toml"
+        text = f"{escape_unprintable(self.column)}: {self.matching} of {self.rows} rows match"
+        num_unexpected = sum(count for _, count in self.unexpected)
+        if num_unexpected:
+            text += f", {num_unexpected} have other values: {_join_examples(f'{_truncate(value)} ({count})' for value, count in self.unexpected)}"
+        if missing := self.rows - self.matching - num_unexpected:
             text += f", {missing} missing"
         return text
 
     @property
-    def advice(self) -> str:
+    def remedy(self) -> str:
         """The suggested fix for a poor match."""
-        if not self.others:
+        if not self.unexpected:
             return "Is this the right file?"
-        return f"The study lists {_some(map(_short, self.listed))}. {cure(self.column, self.others[0][0], self.listed)}"
+        return f"The study lists {_join_examples(map(_truncate, self.listed))}. {value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
 
 
-def cure(column: str, value: str, listed: Sequence[str]) -> str:
+def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
     """Return a hint on mapping an unexpected value in node.toml."""
-    near = get_close_matches(value, listed, n=1)
-    example = f'values."{shown(column)}" = {{ "{_short(value)}" = "{_short(near[0]) if near else "..."}" }}'
+    similar = get_close_matches(value, listed, n=1)
+    example = f'values."{escape_unprintable(column)}" = {{ "{_truncate(value)}" = "{_truncate(similar[0]) if similar else "..."}" }}'
     return f"If this site uses different codes, map them in node.toml, under this data: {example}"
 
 
-def matches(table: Table, options: Options) -> Iterator[Match]:
+def check_columns(table: Table, options: Options) -> Iterator[ColumnMatch]:
     """Yield a ``ColumnMatch`` for each feature column, ignoring unlabelled rows."""
-    chosen = _labelled(table, options)
-    rows = int(np.count_nonzero(chosen))
+    labelled = _labelled_mask(table, options)
+    rows = int(np.count_nonzero(labelled))
     for name in options.numbers:
-        matching = int(np.count_nonzero(~np.isnan(table.numbers(name)[chosen])))
-        yield Match(name, rows, matching, is_here=table.has(name))
-    for name, wanted in options.categories.items():
-        listed = {} if isinstance(wanted, int) else {plain(value): value for value in wanted}
-        values, places = table.texts(name, listed)
-        matching, others = 0, Counter[str]()
-        for value, count in zip(values, np.bincount(places[chosen], minlength=len(values)).tolist(), strict=True):
-            if value in listed or (not listed and not is_unknown(value)):
+        matching = int(np.count_nonzero(~np.isnan(table.numeric_column(name)[labelled])))
+        yield ColumnMatch(name, rows, matching, is_present=table.has_column(name))
+    for name, vocabulary in options.categories.items():
+        listed = {} if isinstance(vocabulary, int) else {normalize_value(value): value for value in vocabulary}
+        values, indices = table.categorical_column(name, listed)
+        matching, unexpected = 0, Counter[str]()
+        for value, count in zip(values, np.bincount(indices[labelled], minlength=len(values)).tolist(), strict=True):
+            if value in listed or (not listed and not is_missing(value)):
                 matching += count
-            elif not is_unknown(value):
-                others[value] += count
-        yield Match(name, rows, matching, tuple(others.most_common()), tuple(listed.values()), table.has(name))
+            elif not is_missing(value):
+                unexpected[value] += count
+        yield ColumnMatch(
+            name, rows, matching, tuple(unexpected.most_common()), tuple(listed.values()), table.has_column(name)
+        )
 
 
-def _labelled(table: Table, options: Options) -> NDArray[np.bool_]:
+def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
     """Return a mask of the rows that have a label."""
     if not options.classes:
-        return ~np.isnan(table.numbers(options.label))
-    classes, (labels, places) = set(map(plain, options.classes)), table.texts(options.label, options.classes)
-    return np.array([label in classes or not is_unknown(label) for label in labels])[places]
+        return ~np.isnan(table.numeric_column(options.label))
+    classes, (labels, indices) = (
+        set(map(normalize_value, options.classes)),
+        table.categorical_column(options.label, options.classes),
+    )
+    return np.array([label in classes or not is_missing(label) for label in labels])[indices]
 
 
-def described(table: Table, options: Options) -> list[str]:
+def format_report(table: Table, options: Options) -> list[str]:
     """Return the report's lines, worst matches first."""
-    found = [*matches(table, options)]
-    poor = _doubt(table, options)
-    poor += [f"WARNING: {match}. {match.advice}" for match in found if match.is_poor]
-    rest = sorted((match for match in found if not match.is_poor), key=lambda match: match.matching)
-    lines = [*poor, *map(str, rest)]
-    more = len(lines) - _MOST_LINES
-    return lines if more <= 1 else [*lines[:_MOST_LINES], f"{more} more columns match as well or better"]
+    results = [*check_columns(table, options)]
+    warnings = _class_like_target_warning(table, options)
+    warnings += [f"WARNING: {match}. {match.remedy}" for match in results if match.is_poor]
+    rest = sorted((match for match in results if not match.is_poor), key=lambda match: match.matching)
+    lines = [*warnings, *map(str, rest)]
+    omitted = len(lines) - _MAX_LINES
+    return lines if omitted <= 1 else [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
 
 
-def _doubt(table: Table, options: Options) -> list[str]:
+def _class_like_target_warning(table: Table, options: Options) -> list[str]:
     """Warn if a regression target has so few distinct values that ``classes`` was probably forgotten."""
-    if options.classes or len(found := np.unique(table.numbers(options.label)[_labelled(table, options)])) > _FEW:
+    if (
+        options.classes
+        or len(distinct := np.unique(table.numeric_column(options.label)[_labelled_mask(table, options)]))
+        > _MAX_CLASS_LIKE_VALUES
+    ):
         return []
-    values = ", ".join(f"{value:g}" for value in found)
+    values = ", ".join(f"{value:g}" for value in distinct)
     return [
-        f"WARNING: {shown(options.label)} has only the values {values}. If they are classes, the study must list "
+        f"WARNING: {escape_unprintable(options.label)} has only the values {values}. If they are classes, the study must list "
         f"them: classes = [{values}] in task.options"
     ]
 
@@ -133,16 +140,16 @@ def match_report(task: TaskSettings, data: Data | None) -> list[str]:
     if task.name != "tabular" or data is None or data.path is None:
         return []
     try:
-        options = parse(task.options)
-        return described(table_of(data.path, options, ColumnMapping(data)), options)
+        options = parse_options(task.options)
+        return format_report(read_table(data.path, options, ColumnMapping(data)), options)
     except OperatorError as error:
         return [str(error)]
 
 
-def _some(texts: Iterable[str]) -> str:
-    first = [text for text, _ in zip(texts, range(_EXAMPLES + 1), strict=False)]
-    return ", ".join([*first[:_EXAMPLES], "..."] if len(first) > _EXAMPLES else first)
+def _join_examples(texts: Iterable[str]) -> str:
+    first = [text for text, _ in zip(texts, range(_MAX_EXAMPLES + 1), strict=False)]
+    return ", ".join([*first[:_MAX_EXAMPLES], "..."] if len(first) > _MAX_EXAMPLES else first)
 
 
-def _short(value: str) -> str:
-    return shown(value[:_LONGEST])
+def _truncate(value: str) -> str:
+    return escape_unprintable(value[:_MAX_VALUE_CHARS])

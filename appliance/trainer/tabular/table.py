@@ -12,21 +12,21 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.csv_reader import CsvFile, not_utf8
-from appliance.trainer.tabular.number_parsing import NotANumberError, known, numbers_in
+from appliance.trainer.tabular.csv_reader import CsvFile, encoding_error
+from appliance.trainer.tabular.number_parsing import NotANumberError, parse_numbers, strip_and_nullify
 from appliance.trainer.tabular.parquet_reader import ParquetFile
-from appliance.trainer.tabular.value_matching import is_unknown, plain
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 
-_NAMED = 20
+_MAX_LISTED_COLUMNS = 20
 """The maximum number of columns listed in an error message."""
 _FORMULA = r"^([=@\t\r]|[+-].*[^\d\s.,()/+-])"
 """Strings that a spreadsheet would interpret as a formula (CSV injection). Does not match -5 or +49 171."""
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class ColumnSummary:
     """Statistics of a column.
 
     Attributes:
@@ -35,13 +35,13 @@ class Summary:
     """
 
     missing: int
-    different: int
-    least: float | None = None
+    distinct: int
+    minimum: float | None = None
     mean: float | None = None
-    most: float | None = None
+    maximum: float | None = None
 
 
-class NumbersError(OperatorError):
+class NumericColumnError(OperatorError):
     """A numeric column contains a value that is not a number.
 
     Attributes:
@@ -66,9 +66,9 @@ class Table:
     def __init__(
         self,
         path: Path,
-        numbers: Collection[str] = (),
-        texts: Collection[str] | None = None,
-        naming: ColumnMapping | None = None,
+        numeric_columns: Collection[str] = (),
+        text_columns: Collection[str] | None = None,
+        mapping: ColumnMapping | None = None,
     ) -> None:
         """
         Args:
@@ -77,162 +77,177 @@ class Table:
             mapping: this site's names for the study's columns and values; None if they are the same.
         """
         self._path = path
-        self._naming, self._may_be_named = naming or ColumnMapping(), naming is not None
-        self._rows: NDArray[np.int64] | None = None
+        self._mapping, self._has_mapping = mapping or ColumnMapping(), mapping is not None
+        self._source_rows: NDArray[np.int64] | None = None
         try:
-            self._file = _open(path)
-            self._all = _told_apart(self._file.names)
-            self._by_told = {name: place for place, name in enumerate(self._all)}
-            self._written = _by_name(self._file.names)
-            self._plain = _by_name([plain(name) for name in self._file.names])
-            self._content = self._read(numbers, texts)
+            self._file = _open_file(path)
+            self._unique_names = _deduplicate_names(self._file.names)
+            self._index_by_unique_name = {name: index for index, name in enumerate(self._unique_names)}
+            self._indices_by_name = _group_indices(self._file.names)
+            self._indices_by_normalized_name = _group_indices([normalize_value(name) for name in self._file.names])
+            self._columns = self._read(numeric_columns, text_columns)
         except OSError as error:
             problem = error.strerror or str(error).splitlines()[0]  # a corrupt Parquet file gives several lines
             raise OperatorError(f"{path} can't be read ({problem})") from None
         except (pa.ArrowException, UnicodeError) as error:  # a corrupt Parquet file can raise UnicodeError
-            raise OperatorError(f"{path}: {shown(str(error).splitlines()[0])}") from None
-        readable = self._content if texts is None else range(len(self._all))
-        self.names = [name for place, name in enumerate(self._all) if place in readable]
-        self.unread = [name for place, name in enumerate(self._all) if place not in readable]
-        if texts is None:
-            self._leave_out_empty_rows()
-        self.rows = len(next(iter(self._content.values()), ()))
-        if not self.rows:
+            raise OperatorError(f"{path}: {escape_unprintable(str(error).splitlines()[0])}") from None
+        readable = self._columns if text_columns is None else range(len(self._unique_names))
+        self.names = [name for index, name in enumerate(self._unique_names) if index in readable]
+        self.unreadable = [name for index, name in enumerate(self._unique_names) if index not in readable]
+        if text_columns is None:
+            self._drop_empty_rows()
+        self.num_rows = len(next(iter(self._columns.values()), ()))
+        if not self.num_rows:
             raise OperatorError(f"{path} has no rows")
-        self._numbers = self._parsed(numbers)
+        self._numeric = self._parse_numeric(numeric_columns)
 
-    def _read(self, numbers: Collection[str], texts: Collection[str] | None) -> dict[int, pa.ChunkedArray]:
-        written, coded = dict[int, None](), dict[int, None]()
-        for name in numbers:
-            if (place := self._place(name)) is not None:
-                (coded if self._naming.values(name) else written)[place] = None
-        if texts is None:
+    def _read(
+        self, numeric_columns: Collection[str], text_columns: Collection[str] | None
+    ) -> dict[int, pa.ChunkedArray]:
+        unmapped, mapped = dict[int, None](), dict[int, None]()
+        for name in numeric_columns:
+            if (index := self._column_index(name)) is not None:
+                (mapped if self._mapping.value_map(name) else unmapped)[index] = None
+        if text_columns is None:
             return self._file.read_all()
-        others = {place: None for name in texts if (place := self._place(name)) is not None}
-        return self._file.read(written, coded | others)
+        others = {index: None for name in text_columns if (index := self._column_index(name)) is not None}
+        return self._file.read(unmapped, mapped | others)
 
-    def _leave_out_empty_rows(self) -> None:
+    def _drop_empty_rows(self) -> None:
         """Drop entirely empty rows, which spreadsheets often write below a table."""
         is_empty: pa.ChunkedArray | None = None
-        for column in self._content.values():
-            is_blank = pc.is_null(known(column))
+        for column in self._columns.values():
+            is_blank = pc.is_null(strip_and_nullify(column))
             is_empty = is_blank if is_empty is None else pc.and_(is_empty, is_blank)
             if not pc.any(is_empty).as_py():
                 return
-        is_there = pc.invert(is_empty)
-        self._rows = np.flatnonzero(is_there.to_numpy())
-        self._content = {place: column.filter(is_there) for place, column in self._content.items()}
+        keep = pc.invert(is_empty)
+        self._source_rows = np.flatnonzero(keep.to_numpy())
+        self._columns = {index: column.filter(keep) for index, column in self._columns.items()}
 
-    def _parsed(self, names: Collection[str]) -> dict[str, NDArray[np.float32]]:
+    def _parse_numeric(self, names: Collection[str]) -> dict[str, NDArray[np.float32]]:
         """Parse the numeric columns, with NaN for missing values."""
-        places = {name: self._place(name) for name in names}
+        indices = {name: self._column_index(name) for name in names}
         texts = {
-            place: self._meant(name, place)
-            for name, place in places.items()
-            if place is not None and self._content[place].type == pa.string()
+            index: self._mapped_column(name, index)
+            for name, index in indices.items()
+            if index is not None and self._columns[index].type == pa.string()
         }
         try:
-            found = self._content | numbers_in(texts, self._file.usual)
+            columns = self._columns | parse_numbers(texts, self._file.default_decimal)
         except NotANumberError as error:
-            name = next(name for name, place in places.items() if place == error.column)
-            raise NumbersError(name, f"{self.where(error.row)}: {shown(self._all[error.column])} {error}") from None
-        nothing = np.full(self.rows, np.nan, np.float32)
-        return {name: nothing if place is None else found[place].to_numpy() for name, place in places.items()}
+            name = next(name for name, index in indices.items() if index == error.column)
+            raise NumericColumnError(
+                name, f"{self.location(error.row)}: {escape_unprintable(self._unique_names[error.column])} {error}"
+            ) from None
+        all_missing = np.full(self.num_rows, np.nan, np.float32)
+        return {name: all_missing if index is None else columns[index].to_numpy() for name, index in indices.items()}
 
-    def _meant(self, name: str, place: int) -> pa.ChunkedArray:
+    def _mapped_column(self, name: str, index: int) -> pa.ChunkedArray:
         """Return a string column with this site's codes replaced by the study's values."""
-        column, meant = self._content[place], self._naming.values(name)
-        if not meant:
+        column, value_map = self._columns[index], self._mapping.value_map(name)
+        if not value_map:
             return column
         encoded = pc.dictionary_encode(column.fill_null("").combine_chunks())
-        values = [meant.get(plain(value), value) for value in encoded.dictionary.to_pylist()]
+        values = [value_map.get(normalize_value(value), value) for value in encoded.dictionary.to_pylist()]
         return pa.chunked_array([pa.array(values, pa.string()).take(encoded.indices)])
 
-    def _place(self, name: str) -> int | None:
+    def _column_index(self, name: str) -> int | None:
         """Return the index of a study column, ignoring case; None if node.toml declares the column absent."""
-        own = self._naming.own(name)
-        if own is None:
+        site_name = self._mapping.site_name(name)
+        if site_name is None:
             return None
-        found = self._written.get(own) or self._plain.get(plain(own), [])
-        if len(found) == 1:
-            return found[0]
-        if found:
-            raise OperatorError(f"{self._path} has {len(found)} columns named {shown(own)}")
-        raise OperatorError(self._without(name, own))
+        candidates = self._indices_by_name.get(site_name) or self._indices_by_normalized_name.get(
+            normalize_value(site_name), []
+        )
+        if len(candidates) == 1:
+            return candidates[0]
+        if candidates:
+            raise OperatorError(f"{self._path} has {len(candidates)} columns named {escape_unprintable(site_name)}")
+        raise OperatorError(self._missing_column_message(name, site_name))
 
-    def _without(self, name: str, own: str) -> str:
+    def _missing_column_message(self, name: str, site_name: str) -> str:
         """Return the error message for a missing column, with a remedy."""
-        if line := self._file.named_in(own):
+        if line := self._file.find_header_line(site_name):
             return f"{self._path}: the header is on line {line}; remove the lines above it"
-        near = difflib.get_close_matches(plain(own), map(plain, self._all), n=3, cutoff=0.7)
-        first = sorted(self._all, key=lambda each: plain(each) not in near)[:_NAMED]
-        listed = shown(", ".join(first))[:300]
-        text = f"{self._path} has no column {shown(own)}; it has {listed}"
-        if not self._may_be_named:
+        similar = difflib.get_close_matches(
+            normalize_value(site_name), map(normalize_value, self._unique_names), n=3, cutoff=0.7
+        )
+        suggestions = sorted(self._unique_names, key=lambda each: normalize_value(each) not in similar)[
+            :_MAX_LISTED_COLUMNS
+        ]
+        listed = escape_unprintable(", ".join(suggestions))[:300]
+        text = f"{self._path} has no column {escape_unprintable(site_name)}; it has {listed}"
+        if not self._has_mapping:
             return text
-        example = f'columns = {{ "{shown(name)}" = "{shown(first[0]) if near else "..."}" }}'
+        example = f'columns = {{ "{escape_unprintable(name)}" = "{escape_unprintable(suggestions[0]) if similar else "..."}" }}'
         return (
             f"{text}. To use one of them, map it in node.toml, under this data: {example}; false instead of a "
             "name declares the column absent"
         )
 
-    def where(self, row: int) -> str:
+    def location(self, row: int) -> str:
         """Return the file and line of a row, for error messages."""
-        row = row if self._rows is None else int(self._rows[row])
-        return f"{self._path}: line {self._file.line_of(row)}"
+        row = row if self._source_rows is None else int(self._source_rows[row])
+        return f"{self._path}: line {self._file.line_number(row)}"
 
-    def has(self, name: str) -> bool:
+    def has_column(self, name: str) -> bool:
         """Return whether this site has a study column."""
-        return self._place(name) is not None
+        return self._column_index(name) is not None
 
-    def numbers(self, name: str) -> NDArray[np.float32]:
+    def numeric_column(self, name: str) -> NDArray[np.float32]:
         """Return a numeric column, with NaN for missing values."""
-        return self._numbers[name]
+        return self._numeric[name]
 
-    def texts(self, name: str, listed: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
+    def categorical_column(self, name: str, listed: Collection[str] = ()) -> tuple[list[str], NDArray[np.int64]]:
         """Return a dictionary-encoded column: its normalized values, and each row's index into them.
 
         Raises OperatorError if a value's encoding is ambiguous, as in a legacy Windows file, unless the value is in
         ``listed``.
         """
-        place = self._place(name)
-        if place is None:
-            return [""], np.zeros(self.rows, np.int64)
-        encoded = pc.dictionary_encode(self._content[place].fill_null("").combine_chunks())
-        meant, written = self._naming.values(name), encoded.dictionary.to_pylist()
-        values = [plain(meant.get(plain(value), value)) for value in written]
-        places: NDArray[np.int64] = encoded.indices.to_numpy().astype(np.int64)
-        known = set(map(plain, listed))
-        for number, (value, text) in enumerate(zip(values, written, strict=True)):
-            if value not in known and self._file.encoding.is_doubtful(text):
-                raise not_utf8(self.where(int(np.argmax(places == number))))
-        return values, places
+        index = self._column_index(name)
+        if index is None:
+            return [""], np.zeros(self.num_rows, np.int64)
+        encoded = pc.dictionary_encode(self._columns[index].fill_null("").combine_chunks())
+        value_map, raw_values = self._mapping.value_map(name), encoded.dictionary.to_pylist()
+        values = [normalize_value(value_map.get(normalize_value(value), value)) for value in raw_values]
+        indices: NDArray[np.int64] = encoded.indices.to_numpy().astype(np.int64)
+        expected = set(map(normalize_value, listed))
+        for value_index, (value, text) in enumerate(zip(values, raw_values, strict=True)):
+            if value not in expected and self._file.encoding.is_ambiguous(text):
+                raise encoding_error(self.location(int(np.argmax(indices == value_index))))
+        return values, indices
 
-    def summary(self, name: str) -> Summary:
+    def summary(self, name: str) -> ColumnSummary:
         """Return statistics of a column that was read as strings. ``name`` is one of ``names``."""
-        place = self._by_told[name]
-        values, counts = pc.value_counts(self._meant(self._naming.study(name), place).fill_null("")).flatten()
-        is_known = np.array([not is_unknown(plain(value)) for value in values.to_pylist()])
-        missing, different = int(counts.to_numpy()[~is_known].sum()), int(is_known.sum())
+        index = self._index_by_unique_name[name]
+        values, counts = pc.value_counts(
+            self._mapped_column(self._mapping.study_name(name), index).fill_null("")
+        ).flatten()
+        is_present = np.array([not is_missing(normalize_value(value)) for value in values.to_pylist()])
+        missing, distinct = int(counts.to_numpy()[~is_present].sum()), int(is_present.sum())
         try:
-            texts = pa.chunked_array([values.filter(pa.array(is_known))])
-            found = numbers_in({0: texts}, self._file.usual, pa.float64())[0]
+            texts = pa.chunked_array([values.filter(pa.array(is_present))])
+            parsed = parse_numbers({0: texts}, self._file.default_decimal, pa.float64())[0]
         except NotANumberError:
-            return Summary(missing, different)
-        if not different:
-            return Summary(missing, different)
-        numbers = found.to_numpy()
-        mean = float(np.average(numbers, weights=counts.to_numpy()[is_known]))
-        return Summary(missing, different, float(numbers.min()), mean, float(numbers.max()))
+            return ColumnSummary(missing, distinct)
+        if not distinct:
+            return ColumnSummary(missing, distinct)
+        numbers = parsed.to_numpy()
+        mean = float(np.average(numbers, weights=counts.to_numpy()[is_present]))
+        return ColumnSummary(missing, distinct, float(numbers.min()), mean, float(numbers.max()))
 
-    def write(self, path: Path, more: Mapping[str, pa.Array]) -> None:
+    def write(self, path: Path, extra_columns: Mapping[str, pa.Array]) -> None:
         """Write the loaded columns and ``extra_columns`` as CSV, escaping anything that looks like a formula.
 
         Raises OperatorError.
         """
-        columns = {self._all[place]: column for place, column in sorted(self._content.items())} | dict(more)
+        columns = {self._unique_names[index]: column for index, column in sorted(self._columns.items())} | dict(
+            extra_columns
+        )
         content = pa.table(
-            [_no_formulas(column) for column in columns.values()], _no_formulas(pa.array(list(columns))).to_pylist()
+            [_escape_formulas(column) for column in columns.values()],
+            _escape_formulas(pa.array(list(columns))).to_pylist(),
         )
         try:
             pyarrow.csv.write_csv(content, path)
@@ -240,35 +255,35 @@ class Table:
             raise OperatorError(f"{path} can't be written ({error.strerror or error})") from None
 
 
-def _no_formulas(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+def _escape_formulas(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     """Prefix an apostrophe to each string that a spreadsheet would interpret as a formula."""
     return pc.replace_substring_regex(column, _FORMULA, r"'\1") if column.type == pa.string() else column
 
 
-def _open(path: Path) -> CsvFile | ParquetFile:
+def _open_file(path: Path) -> CsvFile | ParquetFile:
     with path.open("rb") as file:
-        start = file.read(4)
-    if start == b"PAR1":
+        magic = file.read(4)
+    if magic == b"PAR1":
         return ParquetFile(path)
-    if start.startswith((b"PK", b"\x1f\x8b", b"\xd0\xcf")):
+    if magic.startswith((b"PK", b"\x1f\x8b", b"\xd0\xcf")):
         raise OperatorError(f"{path} is a spreadsheet or a compressed file; save it as CSV UTF-8")
     return CsvFile(path)
 
 
-def _told_apart(names: Sequence[str]) -> list[str]:
+def _deduplicate_names(names: Sequence[str]) -> list[str]:
     """Make names unique by appending the column number to empty or repeated ones."""
-    found = dict[str, None]()
-    for place, name in enumerate(names, start=1):
-        told = name
-        while not told or told in found:
-            told = f"{told or 'column'} {place}"
-        found[told] = None
-    return list(found)
+    seen = dict[str, None]()
+    for index, name in enumerate(names, start=1):
+        candidate = name
+        while not candidate or candidate in seen:
+            candidate = f"{candidate or 'column'} {index}"
+        seen[candidate] = None
+    return list(seen)
 
 
-def _by_name(names: Sequence[str]) -> dict[str, list[int]]:
+def _group_indices(names: Sequence[str]) -> dict[str, list[int]]:
     """Return the indices at which each name occurs."""
-    found = dict[str, list[int]]()
-    for place, name in enumerate(names):
-        found.setdefault(name, []).append(place)
-    return found
+    groups = dict[str, list[int]]()
+    for index, name in enumerate(names):
+        groups.setdefault(name, []).append(index)
+    return groups

@@ -16,21 +16,21 @@ from torch.nn import functional
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data
-from appliance.common.text_sanitizing import shown
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.shards import partition
 from appliance.trainer.tabular import regression
 from appliance.trainer.tabular.column_mapping import ColumnMapping
-from appliance.trainer.tabular.feature_encoder import Encoder, rows_of, table_of
-from appliance.trainer.tabular.holdout_split import held_out
-from appliance.trainer.tabular.options import LARGEST, Options, parse
-from appliance.trainer.tabular.schema_check import cure, described
+from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
+from appliance.trainer.tabular.holdout_split import validation_mask
+from appliance.trainer.tabular.options import MAX_TARGET, Options, parse_options
+from appliance.trainer.tabular.schema_check import format_report, value_mapping_hint
 from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import is_unknown, plain
+from appliance.trainer.tabular.value_matching import is_missing, normalize_value
 from appliance.trainer.task import Samples, Task
 
 Labels = NDArray[Any]
 """Class indices (uint8) or regression targets (float32)."""
-_TENTHS = np.arange(1, 10) / 10
+_DECILES = np.arange(1, 10) / 10
 
 
 class TabularTask(Task):
@@ -47,10 +47,10 @@ class TabularTask(Task):
     def __init__(self, options: Options, training: Samples, held_out: Samples, shard: int) -> None:
         super().__init__(training, held_out, shard=shard)
         self.classes = len(options.classes)
-        self.numbers = len(options.numbers)
+        self.num_numeric = len(options.numbers)
         self._options = options
         self._training = training
-        self._weights = None if options.class_weights is None else torch.tensor(options.class_weights)
+        self._class_weights = None if options.class_weights is None else torch.tensor(options.class_weights)
         # Weights trained with different options are incompatible, so the options are part of the version.
         self.version = f"2-{hashlib.sha256(msgspec.json.encode(options, order='sorted')).hexdigest()[:8]}"
 
@@ -61,11 +61,11 @@ class TabularTask(Task):
 
     def network(self) -> nn.Module:
         """Return the encoder followed by linear layers with ReLU activations."""
-        return network_of(self._options)
+        return build_network(self._options)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the cross entropy, with the study's class weights."""
-        weights = None if self._weights is None else self._weights.to(outputs.device)
+        weights = None if self._class_weights is None else self._class_weights.to(outputs.device)
         return functional.cross_entropy(outputs, targets, weights)
 
 
@@ -86,14 +86,14 @@ class RegressionTask(TabularTask):
 
     def answers(self, outputs: Tensor) -> Tensor:
         """Return each sample's predicted mean and the bounds of its 80% prediction interval."""
-        return regression.answers(outputs)
+        return regression.to_predictions(outputs)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the squared error plus the quantile losses."""
         return regression.loss(outputs, targets)
 
 
-def network_of(options: Options) -> nn.Module:
+def build_network(options: Options) -> nn.Module:
     """Return a newly initialized network for these options."""
     encoder = Encoder(options)
     layers: list[nn.Module] = []
@@ -106,74 +106,84 @@ def network_of(options: Options) -> nn.Module:
 
 def tabular(data: Data, options: Mapping[str, object], cache: Path) -> Task:  # noqa: ARG001 - tables are not cached
     """Create the task from the file at ``data.path``, or from this site's shard of it. Raises OperatorError."""
-    settings = parse(options)
+    settings = parse_options(options)
     if data.path is None:
         raise OperatorError("data: path is missing; the task tabular needs a CSV or Parquet file")
-    features, labels, notes = _read(data.path, settings, ColumnMapping(data))
+    features, labels, notes = _read_dataset(data.path, settings, ColumnMapping(data))
     if data.held_out is not None:
-        judged_features, judged_labels, more = _read(data.held_out, settings, ColumnMapping(data))
-        notes += [f"{data.held_out}: {note}" for note in more if note.startswith("WARNING")]
-        training, judged = np.arange(len(labels)), np.arange(len(judged_labels))
+        validation_features, validation_labels, validation_notes = _read_dataset(
+            data.held_out, settings, ColumnMapping(data)
+        )
+        notes += [f"{data.held_out}: {note}" for note in validation_notes if note.startswith("WARNING")]
+        training, validation = np.arange(len(labels)), np.arange(len(validation_labels))
     else:
-        judged_features, judged_labels = features, labels
-        marks = labels if settings.classes else labels.view(np.uint32)
-        is_held_out = held_out(features, marks, settings.held_out, data.seed)
-        training, judged = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
-    judged = judged[data.shard :: data.shards]
-    if not len(judged) or data.shards > len(training):
+        validation_features, validation_labels = features, labels
+        label_bits = labels if settings.classes else labels.view(np.uint32)
+        is_held_out = validation_mask(features, label_bits, settings.held_out, data.seed)
+        training, validation = np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
+    validation = validation[data.shard :: data.shards]
+    if not len(validation) or data.shards > len(training):
         raise OperatorError(
             f"{data.path} has {len(labels)} rows, too few for each shard's training and validation sets"
         )
     # With ``alpha``, simulated sites are non-IID by class, or for regression by decile of the target.
-    kinds = labels if settings.classes else np.searchsorted(np.quantile(labels, _TENTHS), labels).astype(np.uint8)
-    mine = training[partition(kinds[training], data.shards, data.alpha, data.seed)[data.shard]]
+    strata = labels if settings.classes else np.searchsorted(np.quantile(labels, _DECILES), labels).astype(np.uint8)
+    shard_indices = training[partition(strata[training], data.shards, data.alpha, data.seed)[data.shard]]
     task = (TabularTask if settings.classes else RegressionTask)(
-        settings, _samples(features, labels, mine), _samples(judged_features, judged_labels, judged), data.shard
+        settings,
+        _select_samples(features, labels, shard_indices),
+        _select_samples(validation_features, validation_labels, validation),
+        data.shard,
     )
     task.notes = notes
     return task
 
 
-def _read(path: Path, options: Options, naming: ColumnMapping) -> tuple[NDArray[np.float32], Labels, list[str]]:
+def _read_dataset(
+    path: Path, options: Options, mapping: ColumnMapping
+) -> tuple[NDArray[np.float32], Labels, list[str]]:
     """Return a file's feature matrix, its labels, and the schema report. Unlabelled rows are dropped."""
-    table = table_of(path, options, naming)
-    labels, labelled = (_classes if options.classes else _amounts)(table, options)
+    table = read_table(path, options, mapping)
+    labels, labelled = (_class_labels if options.classes else _regression_targets)(table, options)
     if not labelled.any():
-        raise OperatorError(f"{path}: no row has a value of {shown(options.label)}")
-    rows, notes = rows_of(table, options), described(table, options)
+        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
+    rows, notes = feature_matrix(table, options), format_report(table, options)
     return (rows, labels, notes) if labelled.all() else (rows[labelled], labels[labelled], notes)
 
 
-def _amounts(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
     """Return the regression targets, and a mask of the rows that have one."""
-    found = table.numbers(options.label)
+    targets = table.numeric_column(options.label)
     if options.range is not UNSET:
-        found = found.clip(*options.range)
-    too_large = np.abs(found) > LARGEST
+        targets = targets.clip(*options.range)
+    too_large = np.abs(targets) > MAX_TARGET
     if too_large.any():
         row = int(np.argmax(too_large))
         raise OperatorError(
-            f"{table.where(row)}: {shown(options.label)} is {found[row]:g}, but targets are limited to {LARGEST:g}; "
+            f"{table.location(row)}: {escape_unprintable(options.label)} is {targets[row]:g}, but targets are limited to {MAX_TARGET:g}; "
             "leave it empty if the value is unknown"
         )
-    return found, ~np.isnan(found)
+    return targets, ~np.isnan(targets)
 
 
-def _classes(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
+def _class_labels(table: Table, options: Options) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
     """Return the class indices, and a mask of the rows that have a label."""
-    values, places = table.texts(options.label, options.classes)
-    classes = {plain(name): number for number, name in enumerate(options.classes)}
-    for place, value in enumerate(values):
-        if value not in classes and not is_unknown(value):
-            where, known = table.where(int(np.argmax(places == place))), shown(", ".join(options.classes))[:300]
-            raise OperatorError(
-                f"{where}: {shown(options.label)} is {value[:40]!r}, but the study lists only {known}. "
-                f"{cure(options.label, value, options.classes)}"
+    values, indices = table.categorical_column(options.label, options.classes)
+    classes = {normalize_value(name): class_index for class_index, name in enumerate(options.classes)}
+    for index, value in enumerate(values):
+        if value not in classes and not is_missing(value):
+            location, listed = (
+                table.location(int(np.argmax(indices == index))),
+                escape_unprintable(", ".join(options.classes))[:300],
             )
-    numbers = np.array([classes.get(value, -1) for value in values], np.int16)[places]
-    return numbers.astype(np.uint8), numbers >= 0
+            raise OperatorError(
+                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, but the study lists only {listed}. "
+                f"{value_mapping_hint(options.label, value, options.classes)}"
+            )
+    class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
+    return class_indices.astype(np.uint8), class_indices >= 0
 
 
-def _samples(features: NDArray[np.float32], labels: Labels, places: NDArray[np.int64]) -> Samples:
-    targets = torch.from_numpy(labels[places])
-    return Samples(torch.from_numpy(features[places]), targets if targets.is_floating_point() else targets.long())
+def _select_samples(features: NDArray[np.float32], labels: Labels, indices: NDArray[np.int64]) -> Samples:
+    targets = torch.from_numpy(labels[indices])
+    return Samples(torch.from_numpy(features[indices]), targets if targets.is_floating_point() else targets.long())

@@ -15,31 +15,31 @@ from bench.peers.foreign.task import SHARDS, Task, Weights
 
 def main() -> None:
     """Serve requests until stdin closes."""
-    folder = Path(sys.argv[1])
-    tasks = [Task(shard, judges=shard == 0) for shard in range(SHARDS)]
-    save(folder / "fresh.npz", tasks[0].weights())
-    answer({"ready": True})
+    directory = Path(sys.argv[1])
+    tasks = [Task(shard, evaluates=shard == 0) for shard in range(SHARDS)]
+    save_weights(directory / "fresh.npz", tasks[0].weights())
+    respond({"ready": True})
     for line in sys.stdin:
-        order = json.loads(line)
-        base = read(folder / "base.npz")
-        if "judge" in order:
-            answer({"accuracy": tasks[0].accuracy(base)})
+        request = json.loads(line)
+        base = load_weights(directory / "base.npz")
+        if "judge" in request:
+            respond({"accuracy": tasks[0].accuracy(base)})
         else:
-            save(folder / f"{order['shard']}.npz", tasks[order["shard"]].train(base, order["round"]))
-            answer(order)
+            save_weights(directory / f"{request['shard']}.npz", tasks[request["shard"]].train(base, request["round"]))
+            respond(request)
 
 
-def answer(content: dict[str, object]) -> None:
+def respond(content: dict[str, object]) -> None:
     """Write one JSON line to stdout."""
     print(json.dumps(content), flush=True)
 
 
-def save(path: Path, weights: Weights) -> None:
+def save_weights(path: Path, weights: Weights) -> None:
     """Write weights to an .npz file."""
     np.savez(path, *weights)
 
 
-def read(path: Path) -> Weights:
+def load_weights(path: Path) -> Weights:
     """Read weights from an .npz file."""
     with np.load(path) as arrays:
         return [arrays[name] for name in arrays.files]

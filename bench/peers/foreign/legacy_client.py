@@ -11,7 +11,7 @@ class Client(flwr.client.NumPyClient):
     """Trains one shard."""
 
     def __init__(self, shard: int) -> None:
-        self._task = Task(shard, judges=False)
+        self._task = Task(shard, evaluates=False)
 
     def fit(self, parameters: Weights, config: dict[str, int]) -> tuple[Weights, int, dict[str, float]]:
         """Train from a base model."""

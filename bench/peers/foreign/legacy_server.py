@@ -5,24 +5,24 @@ import sys
 import flwr
 from flwr.server.strategy import FedAvg
 
-from bench.peers.foreign.task import SHARDS, Task, Weights, now, tell
+from bench.peers.foreign.task import SHARDS, Task, Weights, now, report_model
 
 
 def main() -> None:
     """Run the server."""
-    task = Task(None, judges=True)
+    task = Task(None, evaluates=True)
 
-    def judge(round_: int, weights: Weights, _: object) -> tuple[float, dict[str, float]]:
+    def evaluate(round_: int, weights: Weights, _: object) -> tuple[float, dict[str, float]]:
         at = now()
         accuracy = task.accuracy(weights)
-        tell(round_, at, accuracy)
+        report_model(round_, at, accuracy)
         return 0.0, {"accuracy": accuracy}
 
     strategy = FedAvg(
         fraction_evaluate=0.0,
         min_fit_clients=SHARDS,
         min_available_clients=SHARDS,
-        evaluate_fn=judge,
+        evaluate_fn=evaluate,
         on_fit_config_fn=lambda round_: {"round": round_},
         initial_parameters=flwr.common.ndarrays_to_parameters(task.weights()),
     )

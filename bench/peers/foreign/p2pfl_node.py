@@ -15,7 +15,7 @@ from p2pfl.learning.frameworks.p2pfl_model import P2PFLModel
 from p2pfl.node import Node
 from p2pfl.utils.utils import set_standalone_settings, wait_convergence
 
-from bench.peers.foreign.task import SHARDS, Task, Weights, now, tell
+from bench.peers.foreign.task import SHARDS, Task, Weights, now, report_model
 
 
 class Model(P2PFLModel):
@@ -69,7 +69,7 @@ class PlainLearner(Learner):
         return str(Framework.PYTORCH.value)
 
 
-class ToldFedAvg(FedAvg):
+class ReportingFedAvg(FedAvg):
     """FedAvg that evaluates and reports each aggregated model."""
 
     def __init__(self, task: Task) -> None:
@@ -77,36 +77,36 @@ class ToldFedAvg(FedAvg):
         self._task = task
         self._round = 0
 
-    def wait_and_get_aggregation(self, *arguments: Any, **named: Any) -> Any:
+    def wait_and_get_aggregation(self, *args: Any, **kwargs: Any) -> Any:
         """Return the round's aggregated model."""
-        model = super().wait_and_get_aggregation(*arguments, **named)
+        model = super().wait_and_get_aggregation(*args, **kwargs)
         at = now()
         self._round += 1
-        tell(self._round, at, self._task.accuracy(model.get_parameters()))
+        report_model(self._round, at, self._task.accuracy(model.get_parameters()))
         return model
 
 
 def main() -> None:
     """Run the node until it is killed."""
-    number, first_port, rounds = (int(argument) for argument in sys.argv[1:])
+    index, first_port, rounds = (int(argument) for argument in sys.argv[1:])
     set_standalone_settings()
-    begins = number == 0
-    task = Task(number, judges=begins)
-    nothing = Dataset.from_dict({"image": [0], "label": [0]})
+    is_initiator = index == 0
+    task = Task(index, evaluates=is_initiator)
+    placeholder = Dataset.from_dict({"image": [0], "label": [0]})
     node = Node(
         Model(task.weights()),
-        P2PFLDataset(DatasetDict({"train": nothing, "test": nothing})),
-        addr=f"127.0.0.1:{first_port + number}",
+        P2PFLDataset(DatasetDict({"train": placeholder, "test": placeholder})),
+        addr=f"127.0.0.1:{first_port + index}",
         learner=PlainLearner(task),
-        aggregator=ToldFedAvg(task) if begins else FedAvg(),
+        aggregator=ReportingFedAvg(task) if is_initiator else FedAvg(),
     )
     node.start()
-    for other in range(number):
+    for other in range(index):
         while not node.connect(f"127.0.0.1:{first_port + other}"):
             time.sleep(0.5)
-    if begins:
+    if is_initiator:
         wait_convergence([node], SHARDS - 1, only_direct=True, wait=120)
-        tell(0, now(), task.accuracy(task.weights()))
+        report_model(0, now(), task.accuracy(task.weights()))
         node.set_start_learning(rounds=rounds, epochs=1, trainset_size=SHARDS)
     while True:
         time.sleep(3600.0)

@@ -27,12 +27,12 @@ class Task:
         evaluates: whether to load the test set.
     """
 
-    def __init__(self, shard: int | None, *, judges: bool) -> None:
+    def __init__(self, shard: int | None, *, evaluates: bool) -> None:
         torch.set_num_threads(1)
-        folder = Path(os.environ["P2PFL_BENCH_SHARDS"])
+        directory = Path(os.environ["P2PFL_BENCH_SHARDS"])
         self._shard = shard
-        self._examples = _load(folder / f"{shard}.npz") if shard is not None else None
-        self._held_out = _load(folder / "held-out.npz") if judges else None
+        self._examples = _load(directory / f"{shard}.npz") if shard is not None else None
+        self._test_set = _load(directory / "held-out.npz") if evaluates else None
         torch.manual_seed(0)
         self._network = _network()
 
@@ -55,25 +55,25 @@ class Task:
         seed = round_ * SHARDS + (self._shard or 0)
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))
         for start in range(0, len(order), BATCH_SIZE):
-            places = order[start : start + BATCH_SIZE]
+            indices = order[start : start + BATCH_SIZE]
             optimizer.zero_grad()
-            loss = functional.cross_entropy(self._network(images[places]), labels[places])
+            loss = functional.cross_entropy(self._network(images[indices]), labels[indices])
             loss.backward()  # type: ignore[no-untyped-call]
             optimizer.step()
         return self.weights()
 
     def accuracy(self, model: Weights) -> float:
         """Return a model's accuracy on the test set, from 0 to 1."""
-        if self._held_out is None:
+        if self._test_set is None:
             raise RuntimeError("the test set is not loaded")
-        images, labels = self._held_out
+        images, labels = self._test_set
         self._load_weights(model)
         with torch.inference_mode():
-            right = sum(
+            correct = sum(
                 int((self._network(images[start : start + 500]).argmax(1) == labels[start : start + 500]).sum())
                 for start in range(0, len(labels), 500)
             )
-        return right / len(labels)
+        return correct / len(labels)
 
     def _load_weights(self, weights: Weights) -> None:
         names = self._network.state_dict().keys()
@@ -86,7 +86,7 @@ def mean(updates: Sequence[Weights]) -> Weights:
     return [np.mean(arrays, axis=0, dtype=np.float32) for arrays in zip(*updates, strict=True)]
 
 
-def tell(round_: int, at: float, accuracy: float | None) -> None:
+def report_model(round_: int, at: float, accuracy: float | None) -> None:
     """Report a global model to the benchmark, as one line in a single write."""
     line = json.dumps({"round": round_, "at": at, "accuracy": accuracy}) + "\n"
     with Path(os.environ["P2PFL_BENCH_MODELS"]).open("a") as file:

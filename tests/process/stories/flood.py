@@ -21,8 +21,8 @@ from appliance.common.settings import Member
 from appliance.config.config import Config, load
 from appliance.crypto.envelope.header import KEY_ID_BYTES, SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.mesh import stream
-from appliance.mesh.headers import MessageHeaders, label_of
-from appliance.pki.identity import LANE, NodeIdentity
+from appliance.mesh.headers import MessageHeaders, build_headers
+from appliance.pki.identity import ALPN_STREAM, NodeIdentity
 from appliance.protocol.messages import (
     EnvelopeMessage,
     ForwardedRequest,
@@ -35,7 +35,7 @@ from appliance.protocol.messages import (
     encode,
 )
 from appliance.protocol.requests import SetApproval
-from appliance.protocol.versioning import PROTOCOL
+from appliance.protocol.versioning import PROTOCOL_VERSION
 
 OUTSIDER = "127.0.0.66"
 INSIDER = "127.0.0.77"
@@ -55,7 +55,7 @@ class Attacker:
         self._victim: Member = config.cluster.members[victim]
         self._identity = NodeIdentity.load(config.identity, config.node)
         self._tls, self._lane_tls = self._identity.client_context(), self._identity.client_context()
-        self._lane_tls.set_alpn_protocols([LANE])
+        self._lane_tls.set_alpn_protocols([ALPN_STREAM])
         digest = "sha256:" + "0" * 64
         opening = RoundAnnouncement(
             cluster=config.cluster.name,
@@ -139,11 +139,13 @@ class Attacker:
     async def _lanes(self) -> None:
         """Messages for consensus, as many as the node takes."""
         async with self._connection(INSIDER, self._lane_tls) as (_, writer):
-            hello = stream.Hello(PROTOCOL, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name)
-            writer.write(stream.frame(stream.FrameKind.HELLO, msgspec.msgpack.encode(hello)))
+            hello = stream.Hello(
+                PROTOCOL_VERSION, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name
+            )
+            writer.write(stream.encode_frame(stream.FrameKind.HELLO, msgspec.msgpack.encode(hello)))
             with contextlib.suppress(OSError):  # it is refused
                 while not writer.is_closing():
-                    writer.write(100 * stream.frame(stream.FrameKind.CONSENSUS, secrets.token_bytes(100)))
+                    writer.write(100 * stream.encode_frame(stream.FrameKind.CONSENSUS, secrets.token_bytes(100)))
                     await writer.drain()
                     # On a TLS connection that was cut, ``drain`` returns at once: no other attack would get its turn.
                     await asyncio.sleep(0)
@@ -189,7 +191,7 @@ class Attacker:
             answers = asyncio.create_task(reader.read())
             for message in messages:
                 content = encode(message)
-                writer.write(_head(len(content), label_of(message)) + content)
+                writer.write(_head(len(content), build_headers(message)) + content)
                 await writer.drain()
             await answers
 

@@ -15,11 +15,11 @@ import msgspec
 import pytest
 import yaml
 
-from appliance.common.absence import REFUSED
+from appliance.common.absence import STUDY_REFUSED_TEXT
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
-from appliance.operator.diagnostics import advised
-from appliance.operator.views import CertificateView, JudgedView, MembersView, SiteView
+from appliance.operator.diagnostics import diagnose
+from appliance.operator.views import CertificateView, EvaluationView, MembersView, SiteView
 from tests.browser.scenes import machine, study
 from tests.ports import free_ports
 from tests.unit.operator.fake import STATUS, FakeNode, served
@@ -51,15 +51,15 @@ def healthy(members: int) -> FakeNode:
         voters=names,
         sites=dict.fromkeys(names, SiteView("finished")),
         certificate=CertificateView(now + 400 * DAY_S, 400.0, now + 3000 * DAY_S),
-        judged=JudgedView(5, Metrics(0.9, 0.3, 300, f1=0.9, auroc=0.95)),
+        judged=EvaluationView(5, Metrics(0.9, 0.3, 300, f1=0.9, auroc=0.95)),
     )
-    node.state = advised(state)
+    node.state = diagnose(state)
     return node
 
 
 def _change(**fields: object) -> Callable[[FakeNode], None]:
     def change(node: FakeNode) -> None:
-        node.state = advised(msgspec.structs.replace(node.state, **fields))
+        node.state = diagnose(msgspec.structs.replace(node.state, **fields))
 
     return change
 
@@ -75,7 +75,7 @@ def _site_fails(node: FakeNode) -> None:
 
 def _site_refuses(node: FakeNode) -> None:
     """Somebody has decided that: it wakes nobody."""
-    _change(sites={**node.state.sites, "node2": SiteView("missing", REFUSED)})(node)
+    _change(sites={**node.state.sites, "node2": SiteView("missing", STUDY_REFUSED_TEXT)})(node)
 
 
 def _all_is_learned(node: FakeNode) -> None:

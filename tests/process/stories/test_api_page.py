@@ -11,9 +11,9 @@ from pathlib import Path
 from aiohttp import web
 
 from appliance.common.settings import Rounds
-from appliance.operator.admin_routes import acting
+from appliance.operator.admin_routes import admin_routes
 from appliance.operator.backend import BackendSlot
-from appliance.operator.read_routes import reading
+from appliance.operator.read_routes import read_routes
 from appliance.protocol.requests import SetStudyState
 from tests.process.cluster import NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
@@ -25,8 +25,8 @@ SOCKET = "/var/lib/p2pfl-node/operator.sock"
 
 
 def _routes() -> Iterator[web.RouteDef]:
-    yield from reading(BackendSlot(), Path())
-    yield from acting(BackendSlot())
+    yield from read_routes(BackendSlot(), Path())
+    yield from admin_routes(BackendSlot())
 
 
 def test_the_page_names_every_path() -> None:
@@ -64,7 +64,7 @@ def test_the_python_works(make_cluster: MakeCluster) -> None:
     cluster.start()
     node = cluster.wait_leader()
     cluster.wait_version(0)
-    node.api.ask(SetStudyState("ann", "pause"))
+    node.api.submit_request(SetStudyState("ann", "pause"))
     [program] = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.file)}
     ran = subprocess.run(

@@ -4,7 +4,7 @@ import contextlib
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Rounds
-from appliance.node.node import LOOK_EVERY_S
+from appliance.node.node import HEALTH_CHECK_INTERVAL_S
 from appliance.operator.views import LineageEntry
 from tests.process.byzantine_node import LIE, LIES, TOLD
 from tests.process.cluster import CALM, Cluster, NodeProcess, plan
@@ -12,7 +12,7 @@ from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
 
 ROUNDS = Rounds(interval_s=0.1, deadline_s=4.0)
-LEFT_WITHIN_S = ROUNDS.interval_s + 2 * ROUNDS.deadline_s + 2 * LOOK_EVERY_S
+LEFT_WITHIN_S = ROUNDS.interval_s + 2 * ROUNDS.deadline_s + 2 * HEALTH_CHECK_INTERVAL_S
 """Then nobody protects a leader any more under which no round ends."""
 ELECTED_WITHIN_S = 2 * 2.5 * CALM.election_timeout_s
 """Two attempts, each after the longest wait for a leader."""

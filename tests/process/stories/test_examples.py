@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from appliance.common.settings import Privacy, Rounds
-from appliance.config.cluster_init import ClusterPlan, create_cluster, privacy_for
+from appliance.config.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.local.cluster import NodeProcess
-from appliance.local.cluster_checks import until
-from appliance.local.demo.scenario import PAPERS
+from appliance.local.cluster_checks import wait_until
+from appliance.local.demo.scenario import PAPER_PRIVACY
 from appliance.operator.views import Status
 from appliance.site.client import SOCKET
 from tests.ports import free_ports
@@ -32,9 +32,9 @@ def trained_by(folder: Path, *programs: list[str], privacy: Privacy | None = Non
         nodes=len(programs),
         base_port=free_ports(PORTS_PER_NODE * len(programs)),
         rounds=Rounds(interval_s=0.0),
-        privacy=privacy or privacy_for(len(programs)),
+        privacy=privacy or default_privacy(len(programs)),
     )
-    nodes = [NodeProcess.of(file) for file in create_cluster(folder / "c", plan)]
+    nodes = [NodeProcess.from_config(file) for file in create_cluster(folder / "c", plan)]
     trainers = []
     try:
         for number, (node, program) in enumerate(zip(nodes, programs, strict=True)):
@@ -62,7 +62,7 @@ def said(folder: Path) -> str:
     ("name", "privacy"),
     [
         ("plain_pytorch", None),
-        pytest.param("plain_pytorch", PAPERS, marks=pytest.mark.nightly),
+        pytest.param("plain_pytorch", PAPER_PRIVACY, marks=pytest.mark.nightly),
         ("scikit_learn", None),
         ("lora", None),
     ],
@@ -76,7 +76,7 @@ def test_an_example_takes_part_in_a_study(tmp_path: Path, name: str, privacy: Pr
             return status is not None and status.model is not None and status.model.version >= 3
 
         try:
-            until(models, "three rounds", within_s=150)
+            wait_until(models, "three rounds", timeout_s=150)
         finally:
             print(said(tmp_path))
         lineage = nodes[0].lineage()
@@ -89,12 +89,12 @@ def test_a_site_may_train_with_several_processes(tmp_path: Path) -> None:
     alone = [str(EXAMPLES / "plain_pytorch.py")]
     with trained_by(tmp_path, several, alone, alone) as nodes:
         try:
-            until(nodes[1].status, "the node answers", within_s=60)
+            wait_until(nodes[1].status, "the node answers", timeout_s=60)
             # torchrun starts slowly, and the other two sites need not wait for it.
-            until(
+            wait_until(
                 lambda: [model.updates for model in nodes[1].lineage()].count(SITES) >= 2,
                 "two rounds of all",
-                within_s=150,
+                timeout_s=150,
             )
         finally:
             print(said(tmp_path))
@@ -114,7 +114,7 @@ def test_a_study_with_the_papers_exchange(make_cluster: MakeCluster) -> None:
         assert "privacy.exchange" not in ran.stderr, "the file says what it wants"
     name = "withstand-a-liar"
     finished = {name: "finished"}
-    until(lambda: finished.items() <= _states(node.status()).items(), f"{name} is finished", within_s=90)
+    wait_until(lambda: finished.items() <= _states(node.status()).items(), f"{name} is finished", timeout_s=90)
     lineage = node.lineage(name)
     assert [model.updates for model in lineage[1:]] == [SITES] * 5
     assert lineage[-1].accuracy > 0.8
@@ -137,7 +137,7 @@ def test_studies_are_compared_from_a_notebook(make_cluster: MakeCluster) -> None
     assert first.startswith("small-steps: version ")
     assert second.startswith("large-steps: version ")
     assert answer == "large-steps reads a 7"
-    status = until(node.status, "an answer")
+    status = wait_until(node.status, "an answer")
     assert {study.name: study.state for study in status.studies} == {
         "ann": "training",
         "small-steps": "finished",

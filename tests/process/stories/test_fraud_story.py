@@ -5,31 +5,33 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.local.fraud import payments, scenario
 
 
 def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(payments, "PAYMENTS", 4000)
-    monkeypatch.setattr(payments, "TESTED", 1000)
+    monkeypatch.setattr(payments, "TRAIN_SIZE", 4000)
+    monkeypatch.setattr(payments, "VALIDATION_SIZE", 1000)
     monkeypatch.setattr(scenario, "ROUNDS", 3)
-    monkeypatch.setattr(scenario, "KILLED_IN", (2,))
-    banks = scenario.write_files(tmp_path / "payments", seed=1)
+    monkeypatch.setattr(scenario, "KILL_ROUNDS", (2,))
+    banks = scenario.write_datasets(tmp_path / "payments", seed=1)
     said: list[str] = []
-    lineage = scenario.learn_together(tmp_path / "cluster", banks, said.append)
+    lineage = scenario.train_federated(tmp_path / "cluster", banks, said.append)
     assert [entry.version for entry in lineage] == [0, 1, 2, 3, 4], (
         "the first model, what the columns are like, 3 rounds"
     )
     assert lineage[-1].metrics is not None
     # The killed leader may be back too late for the last of these short rounds.
-    assert lineage[-1].metrics.samples in {4 * coarse(1000), 5 * coarse(1000)}, "it is judged on the banks' tests"
+    assert lineage[-1].metrics.samples in {4 * round_down_count(1000), 5 * round_down_count(1000)}, (
+        "it is judged on the banks' tests"
+    )
     assert sum("kill -9" in line for line in said) == 1
     assert lineage[-1].term > lineage[1].term
 
-    alone, pooled = scenario.compare(tmp_path / "payments", banks)
+    alone, pooled = scenario.train_baselines(tmp_path / "payments", banks)
     console = Console(width=80)
     with console.capture() as shown:
-        console.print(scenario.table(alone, 0.5, pooled))
+        console.print(scenario.comparison_table(alone, 0.5, pooled))
     text = shown.get()
     assert "bank 5 alone" in text
     assert max(map(len, text.splitlines())) <= 80

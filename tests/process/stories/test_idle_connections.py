@@ -28,7 +28,7 @@ def test_silent_connections_take_nothing_from_the_node(make_cluster: MakeCluster
             for _ in range(SILENT):
                 stack.enter_context(socket.create_connection(place, timeout=10))
             cluster.wait_version(cluster.newest_version() + 3)
-            assert node.api.model(node.api.entry(cluster.newest_version())), "an operator reads a model"
+            assert node.api.model(node.api.lineage_entry(cluster.newest_version())), "an operator reads a model"
             with urllib.request.urlopen(f"http://127.0.0.1:{place[1]}/healthz", timeout=10) as answer:
                 assert answer.status == 200
             assert len(os.listdir(f"/proc/{node.pid}/fd")) < DESCRIPTORS // 2

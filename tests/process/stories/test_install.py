@@ -113,5 +113,5 @@ def test_the_client_is_installed_and_trains_without_pytorch(address: str, tmp_pa
         done = node.finished(assignment)
     assert done is not None
     assert done.samples == 600
-    trained = safetensors.numpy.load(node.updates.weights.need(done.digest, "the update"))
+    trained = safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))
     assert trained["weight"].tolist() == [[2.0] * 4] * 3

@@ -18,7 +18,7 @@ from appliance.common.ids import NodeName, StudyName
 from appliance.common.settings import Rounds
 from appliance.config.study_file import render_study
 from appliance.protocol.requests import Finalize, SetStudyState
-from appliance.protocol.versioning import PROTOCOL
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
@@ -28,7 +28,7 @@ NEXT = "99.0.0"
 ADDITIONS = {
     "__init__.py": {f'__version__ = "{__version__}"': f'__version__ = "{NEXT}"'},
     "protocol/versioning.py": {
-        f"\nPROTOCOL = {PROTOCOL}\n": f"\nPROTOCOL = {PROTOCOL + 1}\n",
+        f"\nPROTOCOL = {PROTOCOL_VERSION}\n": f"\nPROTOCOL = {PROTOCOL_VERSION + 1}\n",
         "\nT = ": '\nNEW |= {"training.xyz": PROTOCOL, "Participation.xyz": PROTOCOL}\nT = ',
     },
     "common/settings.py": {
@@ -119,7 +119,7 @@ class Story:
         # On a busy machine, one of them may miss a round.
         sites = len(self.cluster.running)
         until(lambda: any(model.updates == sites for model in node.lineage(study)), f"all train {study}", within_s=120)
-        node.api.ask(SetStudyState(study, "stop"))
+        node.api.submit_request(SetStudyState(study, "stop"))
         return ""
 
     def says_xyz(self) -> bool:
@@ -163,7 +163,7 @@ def test_an_upgrade_node_after_node(story: Story) -> None:
     assert story.start("node0") == ""
     assert not story.says_xyz(), "each node can still go back"
 
-    cluster["node1"].api.ask(Finalize())
+    cluster["node1"].api.submit_request(Finalize())
     assert story.start("node1", XYZ) == ""
     assert story.says_xyz()
 

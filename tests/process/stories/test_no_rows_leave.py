@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import appliance
 from appliance.cli.main import main
-from appliance.common.absence import REASONS
+from appliance.common.absence import ABSENCE_TEXTS
 from appliance.common.settings import Data, ExchangeName, Rounds, TaskSettings
 from tests.canary_search import found_in
 from tests.process.cluster import NodeProcess, plan
@@ -70,7 +70,11 @@ def test_no_planted_value_is_in_anything_written_for_others(
     # The failing site's operator reads the cell. The others learn only that the task failed.
     answers: dict[bytes, str] = {}
     until(lambda: BAD_CELL in str(failing.api.status().faults), "the site's own status quotes the cell", within_s=180)
-    until(lambda: REASONS["task"].encode() in healthy[0].api.get("/v1/status"), "peers see the failure", within_s=180)
+    until(
+        lambda: ABSENCE_TEXTS["task"].encode() in healthy[0].api.get("/v1/status"),
+        "peers see the failure",
+        within_s=180,
+    )
 
     def has_finished() -> bool:
         for node in cluster.nodes.values():

@@ -76,7 +76,7 @@ def test_from_python(tmp_path: Path, environment: dict[str, str]) -> None:
             for round_, kind in enumerate(kinds):
                 done = node.finished(node.assign(_order(node, kind, round_)))
                 assert done is not None
-                tensors = safetensors.numpy.load(node.updates.weights.need(done.digest, "the update"))
+                tensors = safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))
                 handed_in[kind] = {name: float(tensor.max()) for name, tensor in tensors.items()}
         finally:
             script.kill()

@@ -8,7 +8,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from appliance.common.absence import REASONS
+from appliance.common.absence import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.common.study import Study
@@ -131,7 +131,7 @@ def test_a_site_trains_only_what_its_operator_has_approved(make_cluster: MakeClu
 def _contributors(node: NodeProcess) -> set[NodeName]:
     """Return who took part in the newest round; all others must have a reason."""
     newest = node.lineage()[-1]
-    assert set(newest.absent.values()) <= {REASONS["approval"]}
+    assert set(newest.absent.values()) <= {ABSENCE_TEXTS["approval"]}
     return {"node0", "node1", "node2"} - newest.absent.keys()
 
 

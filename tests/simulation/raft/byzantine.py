@@ -18,13 +18,13 @@ from dataclasses import dataclass, field, fields
 import msgspec
 
 from appliance.common.errors import RemoteError
-from appliance.common.ids import LAST_TERM, Monotonic, NodeName, Term
+from appliance.common.ids import MAX_TERM, Monotonic, NodeName, Term
 from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
-from appliance.raft.follower import Accepts
-from appliance.raft.hash_chain import BEGINNING
-from appliance.raft.membership import Membership, encode_membership, membership_of
+from appliance.raft.follower import EntryPredicate
+from appliance.raft.hash_chain import GENESIS
+from appliance.raft.membership import Membership, decode_membership, encode_membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -41,7 +41,7 @@ from appliance.raft.messages import (
     decode,
     encode,
 )
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Ready, Role
 from appliance.raft.snapshot import Snapshot
 from tests.simulation.raft.disk import Disk
@@ -127,10 +127,10 @@ class Court(Witness):
         """State machine safety among the honest; every entry is one that they accept."""
         if self._lies(node):
             return
-        for entry in raft.log.entries(max(before, raft.log.start) + 1, raft.log.commit):
+        for entry in raft.log.entries(max(before, raft.log.compacted_index) + 1, raft.log.commit):
             if entry.index == len(self.committed) + 1:
                 self.committed.append(entry)
-                self.membership = membership_of(entry) if entry.kind == "members" else self.membership
+                self.membership = decode_membership(entry) if entry.kind == "members" else self.membership
                 self._membership_upto.append(self.membership)
             require(self.committed[entry.index - 1] == entry, f"FORK: {node} differs at {entry.index}")
             require(accepts(entry), f"{node} commits an entry that no correct leader proposes")
@@ -176,7 +176,7 @@ class LyingWorld(World):
         self.most_events = 3_000_000
         for name, liar in self.liars.items():
             twin = name + TWIN
-            self.disks[twin] = Disk(membership.of(self.names))
+            self.disks[twin] = Disk(membership.make_membership(self.names))
             self.start(twin)
             self._choose_sides(liar)
             self._lie_later(liar)
@@ -188,7 +188,7 @@ class LyingWorld(World):
     def call_witness(self, begins_with: Membership) -> Witness:
         return Court(self.disks, begins_with, frozenset(self.liars))
 
-    def make_raft(self, name: NodeName, disk: Disk, now: Monotonic, accepts: Accepts = accepts) -> Raft:
+    def make_raft(self, name: NodeName, disk: Disk, now: Monotonic, accepts: EntryPredicate = accepts) -> Raft:
         node = name.removesuffix(TWIN)
         raft = super().make_raft(node, disk, now, (lambda _: True) if node in self.liars else accepts)
         if node in self.liars:
@@ -286,20 +286,20 @@ class LyingWorld(World):
             case RequestVoteReply() if message.signature:
                 for twin in ("", TWIN):
                     process = self.running.get(liar.name + twin)
-                    candidacy = None if process is None else process.raft._roles.candidacy
+                    candidacy = None if process is None else process.raft._roles.campaign
                     if (
                         candidacy is not None
                         and candidacy.request.term == message.term
                         and twin in liar.sides.get(source, {""})
                     ):
-                        liar.signatures[candidacy._claim][source] = message.signature
+                        liar.signatures[candidacy._vote][source] = message.signature
             case RequestVote() if "double votes" in liar.kinds:
                 self.lies["double votes"] += 1
-                signature = self._sign(liar, message.claim(source))
+                signature = self._sign(liar, message.to_vote(source))
                 self._transmit(liar.name, source, RequestVoteReply(message.term, message.trial, True, signature))
 
     def _sign(self, liar: Liar, claim: Vote) -> bytes:
-        signature = VirtualKeys(liar.name).sign(content_of(claim))
+        signature = VirtualKeys(liar.name).sign(encode_vote(claim))
         liar.signatures[claim][liar.name] = signature
         return signature
 
@@ -321,7 +321,7 @@ class LyingWorld(World):
             return []
         log, term = process.raft.log, process.raft.term
         previous = chance.choice([log.commit, log.last_index, max(0, log.commit - 1)])
-        mark = log.mark_at(previous) or BEGINNING
+        mark = log.point_at(previous) or GENESIS
         key = process.raft.voters.key
         messages: list[RaftMessage]
         match kind:
@@ -329,13 +329,13 @@ class LyingWorld(World):
                 # With and without votes: its own, others' names under it, old ones.
                 bad = kind == "bad entries"
                 term += chance.choice([0, 0, 1] if bad else [0, 1, 1, 5])
-                claim = Vote("vote", key, chance.choice([BEGINNING, mark]), term, liar.name)
+                claim = Vote("vote", key, chance.choice([GENESIS, mark]), term, liar.name)
                 own = self._sign(liar, claim)
                 votes = dict.fromkeys(self.names, own)
                 for old in list(liar.signatures.values())[-3:]:
                     votes |= old
                 data = chance.choice([UNREADABLE, b"forged %d" % chance.randrange(100)])
-                alone = encode_membership(membership.of([liar.name]))
+                alone = encode_membership(membership.make_membership([liar.name]))
                 entry = Entry(
                     previous + 1, max(1, term), *(("members", alone) if chance.random() < 0.3 else ("data", data))
                 )
@@ -343,9 +343,9 @@ class LyingWorld(World):
                 messages = [QuorumCertificate(claim, votes), append]
                 return messages
             case "far terms":
-                far = chance.choice([LAST_TERM, term + 2**20, term + 2**19, term + 1000])
+                far = chance.choice([MAX_TERM, term + 2**20, term + 2**19, term + 1000])
                 claim = Vote("vote", key, mark, far, liar.name)
-                proof = process.raft._evidence.proof
+                proof = process.raft._certified.prepared_qc
                 messages = [
                     RequestVote(far, chance.random() < 0.5, previous, far, key, mark, proof, None),
                     RequestVoteReply(far, chance.random() < 0.5, False),
@@ -358,7 +358,7 @@ class LyingWorld(World):
             case "replay":
                 return [decode(each) for each in chance.sample(liar.heard, min(3, len(liar.heard)))]
             case "sign anything":
-                mark = chance.choice([log.last_mark, mark])
+                mark = chance.choice([log.last_point, mark])
                 claims = [Vote("held", key, mark), Vote("sure", key, mark)]
                 return [SignedVote(claim, self._sign(liar, claim)) for claim in claims]
             case "late proofs":
@@ -371,11 +371,11 @@ class LyingWorld(World):
             case "stand again":
                 proofs = [QuorumCertificate(c, dict(f)) for c, f in liar.signatures.items() if len(f) > 2]
                 marks = [proof for proof in proofs if proof.claim.kind in {"held", "sure"}]
-                proof = chance.choice([process.raft._evidence.proof, *marks[-3:]])
-                shown = BEGINNING if proof is None else proof.claim.mark
+                proof = chance.choice([process.raft._certified.prepared_qc, *marks[-3:]])
+                shown = GENESIS if proof is None else proof.claim.mark
                 trials = [each for each in proofs if each.claim.kind == "trial"]
                 if not trials or chance.random() < 0.3:  # without a trial, or to get one
-                    trial, risen = chance.random() < 0.5, chance.choice([None, process.raft._ballot.risen])
+                    trial, risen = chance.random() < 0.5, chance.choice([None, process.raft._ballot.term_qc])
                     term += chance.choice([1, 1, 2])
                     return [RequestVote(term, trial, previous, mark.term, key, shown, proof, risen)]
                 risen = chance.choice(trials[-3:])
@@ -444,12 +444,12 @@ def _change_members(world: LyingWorld) -> None:
     leader = world.leader()
     if leader is None:
         return
-    members = world.raft(leader).log.settled_membership
+    members = world.raft(leader).log.committed_membership
     left = sorted(members.voters)
     outside = sorted({*world.names, *world.spare} - members.names)
     if len(left) > 3 * len(world.liars) + 1 and (not outside or world.chance.random() < 0.5):
         gone = world.chance.choice(left)
-        world.change(lambda raft, now: raft.remove(gone, now))
+        world.change(lambda raft, now: raft.remove_member(gone, now))
     elif outside:
         world.join(world.chance.choice(outside))
 
@@ -467,7 +467,7 @@ def _recover(world: LyingWorld) -> float:
     def done() -> bool:
         nonlocal due
         leader = world.leader()
-        if leader is not None and world.raft(leader).settled and world.now >= due:
+        if leader is not None and world.raft(leader).is_established_leader and world.now >= due:
             due = world.now + 0.2
             proposed.add(leader)
             world.ask(leader, lambda raft, now: raft.propose(b"peace", now))
@@ -475,7 +475,7 @@ def _recover(world: LyingWorld) -> float:
         last = next((entry.index for entry in reversed(committed) if entry.data == b"peace"), None)
         if last is None or leader is None:
             return False
-        members = world.raft(leader).log.settled_membership.names
+        members = world.raft(leader).log.committed_membership.names
         return all(world.running[name].commit >= last for name in world.honest if name in members)
 
     require(world.run_till(done, RECOVERY, step=0.02), f"liveness: no honest entry is committed after {RECOVERY:g} s")

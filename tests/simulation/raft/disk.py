@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING
-from appliance.raft.membership import Membership, membership_of
-from appliance.raft.messages import End, Entry, Index, LogPoint
+from appliance.raft.hash_chain import GENESIS
+from appliance.raft.membership import Membership, decode_membership
+from appliance.raft.messages import Entry, EntryId, Index, LogPoint
 from appliance.raft.ready import Ready
 from appliance.raft.snapshot import PersistedLog, Snapshot
 
@@ -19,7 +19,7 @@ class Disk:
         self.bootstrap = bootstrap
         self.state = HardState()
         self.entries: list[Entry] = []
-        self.start: LogPoint = BEGINNING
+        self.start: LogPoint = GENESIS
         self.snapshot: Snapshot | None = None
 
     @property
@@ -66,15 +66,15 @@ class Disk:
         return (0 <= place < len(kept.entries) and kept.entries[place] == entry) or entry in self.state.entries
 
     @property
-    def proven(self) -> End:
+    def proven(self) -> EntryId:
         """What says who may lead."""
-        return BEGINNING.end if self.state.proof is None else self.state.proof.claim.mark.end
+        return GENESIS.entry_id if self.state.proof is None else self.state.proof.claim.mark.entry_id
 
     @property
-    def end(self) -> End:
+    def end(self) -> EntryId:
         """How the log ends."""
         kept = self.kept
-        return (kept.entries[-1].term, kept.entries[-1].index) if kept.entries else kept.start.end
+        return (kept.entries[-1].term, kept.entries[-1].index) if kept.entries else kept.start.entry_id
 
     @property
     def voters(self) -> Membership:
@@ -82,7 +82,7 @@ class Disk:
         roll = self.state.roll
         if roll is None:
             return self.bootstrap
-        return membership_of(roll.changes[-1].entry) if roll.changes else roll.first
+        return decode_membership(roll.changes[-1].entry) if roll.changes else roll.first
 
     @property
     def length(self) -> Index:

@@ -9,7 +9,7 @@ import pytest
 
 from appliance.common.ids import NodeName
 from appliance.common.settings import Consensus
-from appliance.raft.messages import AppendEntries, RaftMessage, RequestVote, batch
+from appliance.raft.messages import AppendEntries, RaftMessage, RequestVote, limit_batch
 from tests.simulation.raft import byzantine, chaos
 from tests.simulation.raft.timing import failover
 from tests.simulation.raft.world import Faults, World
@@ -54,10 +54,12 @@ def test_a_member_that_asks_for_trials_without_end_stops_no_election() -> None:
 
         def ask() -> None:
             for name, process in world.running.items():
-                raft, evidence = process.raft, process.raft._evidence
-                end, key, proof = raft.log.last_mark, raft.voters.key, evidence.proof
+                raft, evidence = process.raft, process.raft._certified
+                end, key, proof = raft.log.last_point, raft.voters.key, evidence.prepared_qc
                 term = raft._ballot.term + 1
-                request = RequestVote(term, True, end.index, end.term, key, evidence.mark, proof, raft._ballot.risen)
+                request = RequestVote(
+                    term, True, end.index, end.term, key, evidence.prepared_point, proof, raft._ballot.term_qc
+                )
                 world._send(liar, name, request)
             world.at(world.now + 0.01, ask)
 
@@ -99,7 +101,7 @@ def test_catching_up_takes_few_more_datagrams_than_the_entries_fill(size: int, m
     world.run_until(world.now + 2.0)
     log, needed, end = world.raft(leader).log, 0, world.disks[late].end[1]
     while end < log.last_index:
-        needed, end = needed + 1, end + len(batch(log.entries(end + 1, end + 200)))
+        needed, end = needed + 1, end + len(limit_batch(log.entries(end + 1, end + 200)))
     world.appends.clear()
     world.start(late)
     assert world.run_till(lambda: world.raft(late).log.last_index == log.last_index, 10.0)

@@ -48,7 +48,7 @@ def failover(seed: int, settings: Consensus, faults: Faults) -> float:
 
     def settled() -> bool:
         leader = world.leader()
-        return leader is not None and world.raft(leader).settled
+        return leader is not None and world.raft(leader).is_established_leader
 
     bound = 40 * settings.election_timeout_s
     assert world.run_till(settled, bound)

@@ -6,7 +6,7 @@ and a state in which each member has asked for its own removal. tests/virtual ru
 
 from dataclasses import replace
 
-from appliance.raft.membership import membership_of
+from appliance.raft.membership import decode_membership
 from appliance.raft.proposal import Objection
 from appliance.rounds.studies import Studies
 from appliance.validation.context import Observations
@@ -16,7 +16,7 @@ from appliance.validation.validator import validate
 def validator(node, is_missing=lambda _: False):
     def run(proposal):
         names = proposal.membership.names.union(
-            *(membership_of(e).names for e in proposal.entries if e.kind == "members")
+            *(decode_membership(e).names for e in proposal.entries if e.kind == "members")
         )
         studies = Studies()
         studies.removals = {name: [name] for name in names}

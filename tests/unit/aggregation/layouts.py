@@ -4,9 +4,9 @@ import numpy as np
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from appliance.aggregation.compression import check
-from appliance.aggregation.lazy_arrays import Weights, in_memory, parts
-from appliance.aggregation.serialization import Arrays, count_of
+from appliance.aggregation.compression import parse_encoded
+from appliance.aggregation.lazy_arrays import Weights, chunk_slices, flatten_arrays
+from appliance.aggregation.serialization import Arrays, element_count
 from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
 
 SMALL: ModelLayout = (
@@ -26,7 +26,7 @@ def drawn(seed: int, layout: ModelLayout = SMALL) -> Arrays:
 
 def decode(content: bytes, base: Arrays, layout: ModelLayout, encoding: Encoding) -> Arrays:
     """Return the tensors that an update's bytes stand for. Raises RemoteError."""
-    return whole(check(content, layout, encoding).restored(in_memory(base)), layout)
+    return whole(parse_encoded(content, layout, encoding).decode(flatten_arrays(base)), layout)
 
 
 def whole(weights: Weights, layout: ModelLayout) -> Arrays:
@@ -34,9 +34,9 @@ def whole(weights: Weights, layout: ModelLayout) -> Arrays:
     arrays: Arrays = {}
     for tensor in layout:
         numbers = weights[tensor.name]
-        assert len(numbers) == count_of(tensor)
+        assert len(numbers) == element_count(tensor)
         flat = np.empty(len(numbers), np.float32)
-        for part in parts(len(numbers)):
+        for part in chunk_slices(len(numbers)):
             flat[part] = numbers[part]
         arrays[tensor.name] = flat.reshape(tensor.shape)
     return arrays

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from numpy.typing import NDArray
 
-from appliance.aggregation.column_statistics import LEAST_ROWS, ColumnSums, columns_to_tell, with_pooled
-from appliance.aggregation.serialization import serialise
+from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums, columns_to_report, with_statistics
+from appliance.aggregation.serialization import serialize
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import TensorLayout
 
@@ -19,7 +19,7 @@ values = st.one_of(
     st.sampled_from([np.nan, 0.0, 1e-6, -1e12]),
 )
 sites = st.lists(
-    arrays.arrays(np.float32, st.tuples(st.integers(LEAST_ROWS, 40), st.just(2)), elements=values, fill=st.nothing()),
+    arrays.arrays(np.float32, st.tuples(st.integers(MIN_ROWS, 40), st.just(2)), elements=values, fill=st.nothing()),
     min_size=1,
     max_size=4,
 )
@@ -27,15 +27,15 @@ sites = st.lists(
 
 def pooled(*tables: Site) -> NDArray[np.float32]:
     """Return what follows from the sums that each site encodes."""
-    told = [ColumnSums.parse(ColumnSums.of(table).encode(), table.shape[1]) for table in tables]
-    return sum(told, start=ColumnSums.none(tables[0].shape[1])).pooled()
+    told = [ColumnSums.parse(ColumnSums.from_table(table).encode(), table.shape[1]) for table in tables]
+    return sum(told, start=ColumnSums.zeros(tables[0].shape[1])).pooled_statistics()
 
 
 @given(sites)
 def test_the_sum_knows_what_numpy_knows_of_all_rows_in_one_place(tables: list[Site]) -> None:
     for column, found in enumerate(pooled(*tables).T):
         each = [table[:, column].astype(np.float64) for table in tables]
-        told = [known for part in each if len(known := part[~np.isnan(part)]) >= LEAST_ROWS]
+        told = [known for part in each if len(known := part[~np.isnan(part)]) >= MIN_ROWS]
         known = np.concatenate([*told, []])
         assert found[0] == len(known)
         assert found[0] + found[1] == sum(map(len, tables))
@@ -52,12 +52,12 @@ def test_small_rates_and_large_amounts_have_a_spread(scale: float) -> None:
 
 
 def test_fewer_than_ten_values_are_told_as_none() -> None:
-    few = np.full((LEAST_ROWS - 1, 2), 7.0, np.float32)
-    assert ColumnSums.of(few) == ColumnSums.none(2)
+    few = np.full((MIN_ROWS - 1, 2), 7.0, np.float32)
+    assert ColumnSums.from_table(few) == ColumnSums.zeros(2)
     more = np.full((30, 2), 7.0, np.float32)
-    more[LEAST_ROWS - 1 :, 0] = np.nan
-    assert ColumnSums.of(more).columns[0] == (0, 30, 0, 0), "nor is told how few there are"
-    assert ColumnSums.of(more).columns[1][0] == 30
+    more[MIN_ROWS - 1 :, 0] = np.nan
+    assert ColumnSums.from_table(more).columns[0] == (0, 30, 0, 0), "nor is told how few there are"
+    assert ColumnSums.from_table(more).columns[1][0] == 30
 
 
 def test_what_is_no_number_of_this_world_counts_as_missing() -> None:
@@ -68,7 +68,7 @@ def test_what_is_no_number_of_this_world_counts_as_missing() -> None:
 def test_all_bytes_have_one_length() -> None:
     """Else a relay could tell sites from one another."""
     large = np.full((50, 3), -5e17, np.float32)
-    assert len(ColumnSums.of(large).encode()) == len(ColumnSums.none(3).encode()) == 3 * 4 * 32
+    assert len(ColumnSums.from_table(large).encode()) == len(ColumnSums.zeros(3).encode()) == 3 * 4 * 32
 
 
 def _told(values: int, missing: int = 0, total: int = 0, squares: int = 0) -> bytes:
@@ -102,21 +102,21 @@ def test_whatever_is_taken_gives_numbers_that_a_model_can_hold(content: bytes) -
         found = ColumnSums.parse(content, 1)
     except RemoteError:
         return
-    assert np.isfinite(found.pooled()).all()
+    assert np.isfinite(found.pooled_statistics()).all()
 
 
 def test_the_worst_that_is_taken_gives_numbers_that_a_model_can_hold() -> None:
     """One member could else end a study: no site can train on a model that is not finite."""
     found = ColumnSums.parse(_told(10, 0, -10 * 2**132, 10 * 2**192), 1)
-    assert np.isfinite(found.pooled()).all()
+    assert np.isfinite(found.pooled_statistics()).all()
 
 
 def test_a_model_keeps_the_columns_with_which_it_has_learned() -> None:
     layout = (TensorLayout("0.pooled", "F32", (4, 1)), TensorLayout("1.weight", "F32", (1,)))
-    fresh = serialise({"0.pooled": np.zeros((4, 1), np.float32), "1.weight": np.ones(1, np.float32)}, layout)
+    fresh = serialize({"0.pooled": np.zeros((4, 1), np.float32), "1.weight": np.ones(1, np.float32)}, layout)
     known = pooled(np.arange(20, dtype=np.float32)[:, None])
-    assert columns_to_tell(fresh) == 1
-    assert columns_to_tell(with_pooled(fresh, known)) == 0
-    assert columns_to_tell(serialise({"1.weight": np.ones(1, np.float32)}, layout[1:])) == 0
+    assert columns_to_report(fresh) == 1
+    assert columns_to_report(with_statistics(fresh, known)) == 0
+    assert columns_to_report(serialize({"1.weight": np.ones(1, np.float32)}, layout[1:])) == 0
     with pytest.raises(RemoteError, match="no place"):
-        with_pooled(fresh, np.zeros((4, 2), np.float32))
+        with_statistics(fresh, np.zeros((4, 2), np.float32))

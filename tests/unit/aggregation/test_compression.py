@@ -11,8 +11,8 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.compression import SCALES, encode, encoded_layout
-from appliance.aggregation.serialization import Arrays, serialise
+from appliance.aggregation.compression import SCALES_TENSOR, encode, encoded_layout
+from appliance.aggregation.serialization import Arrays, serialize
 from appliance.aggregation.update_validation import is_finite
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import Encoding, ModelLayout, TensorLayout
@@ -44,7 +44,7 @@ def written(encoding: Encoding, change: Callable[[dict[str, Any]], object]) -> b
 @given(models(FINITE), models(FINITE))
 def test_float32_is_exact_and_looks_at_nothing_else(update: Arrays, base: Arrays) -> None:
     content, lost = encode(update, {}, SMALL, "float32", base)
-    assert content == serialise(update, SMALL)
+    assert content == serialize(update, SMALL)
     assert lost is None
     decoded = decode(content, {}, SMALL, "float32")
     assert all(decoded[name].tobytes() == update[name].tobytes() for name in update)
@@ -198,7 +198,7 @@ def test_the_residual_never_grows(encoding: Encoding, updates: list[Arrays], bas
 
 
 def set_scale(value: float) -> Callable[[dict[str, Any]], object]:
-    return lambda tensors: tensors[SCALES].put(1, value)
+    return lambda tensors: tensors[SCALES_TENSOR].put(1, value)
 
 
 @pytest.mark.parametrize(
@@ -212,13 +212,13 @@ def set_scale(value: float) -> Callable[[dict[str, Any]], object]:
         ("float16", lambda tensors: tensors["a.weight"].put(5, np.inf), "a.weight holds a value beyond"),
         ("float16", lambda tensors: tensors["a.weight"].put(5, -40_000), "a.weight holds a value beyond"),
         ("int8", lambda tensors: tensors.pop("scale"), "lacks the tensor scale"),
-        ("int8", lambda tensors: tensors.pop(SCALES), f"lacks the tensor {SCALES}"),
+        ("int8", lambda tensors: tensors.pop(SCALES_TENSOR), f"lacks the tensor {SCALES_TENSOR}"),
         ("int8", lambda tensors: tensors.update(more=np.zeros(1, np.int8)), "5 tensors, and 4"),
         ("int8", lambda tensors: tensors.update(scale=np.zeros((), np.uint8)), "scale is not of type I8"),
         ("int8", lambda tensors: tensors.update(scale=np.zeros((), np.float32)), "scale is not of type I8"),
         ("float16", lambda tensors: tensors.update(scale=np.zeros((), np.int8)), "scale is not of type F16"),
-        ("int8", lambda tensors: tensors.update({SCALES: np.zeros(3, np.float64)}), "is not of type F32"),
-        ("int8", lambda tensors: tensors.update({SCALES: np.zeros(2, np.float32)}), r"is not of shape \[3\]"),
+        ("int8", lambda tensors: tensors.update({SCALES_TENSOR: np.zeros(3, np.float64)}), "is not of type F32"),
+        ("int8", lambda tensors: tensors.update({SCALES_TENSOR: np.zeros(2, np.float32)}), r"is not of shape \[3\]"),
         ("int8", lambda tensors: tensors.update(scale=np.zeros((1,), np.int8)), r"scale is not of shape \[\]"),
     ],
 )
@@ -246,7 +246,7 @@ def test_a_sum_beyond_float32_is_brought_to_its_end(encoding: Encoding) -> None:
     base = {name: np.full_like(array, largest) for name, array in BASE.items()}
 
     def change(tensors: dict[str, Any]) -> None:
-        tensors[SCALES].fill(largest)
+        tensors[SCALES_TENSOR].fill(largest)
         tensors["a.bias"].fill(127)
 
     decoded = decode(written(encoding, change), base, SMALL, encoding)
@@ -306,7 +306,7 @@ def test_hostile_bytes_cost_no_more_memory_than_the_layout_says(encoding: Encodi
 def test_an_encoded_layout_is_sorted_and_says_all() -> None:
     assert encoded_layout(SMALL, "float32") == SMALL
     assert encoded_layout(SMALL, "int8") == (
-        TensorLayout(SCALES, "F32", (3,)),
+        TensorLayout(SCALES_TENSOR, "F32", (3,)),
         TensorLayout("a.bias", "I8", (3,)),
         TensorLayout("a.weight", "I8", (3, 2)),
         TensorLayout("scale", "I8", ()),

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Arrays, serialise
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Arrays, serialize
 from appliance.common.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 
@@ -21,7 +21,7 @@ def average(updates: list[tuple[Arrays, int]]) -> Arrays:
     """Return what FedAvg says."""
     mean = FedAvg(SMALL)
     for arrays, samples in updates:
-        mean.add(in_memory(arrays), samples)
+        mean.add(flatten_arrays(arrays), samples)
     return mean.result()
 
 
@@ -42,14 +42,14 @@ def reference(updates: list[tuple[Arrays, int]]) -> Arrays:
 
 @given(UPDATES)
 def test_the_result_is_the_formula_bit_for_bit(updates: list[tuple[Arrays, int]]) -> None:
-    assert serialise(average(updates), SMALL) == serialise(reference(updates), SMALL)
+    assert serialize(average(updates), SMALL) == serialize(reference(updates), SMALL)
 
 
 @given(UPDATES, st.randoms(use_true_random=False))
 def test_order_does_not_matter_bit_for_bit(updates: list[tuple[Arrays, int]], random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert serialise(average(shuffled), SMALL) == serialise(average(updates), SMALL)
+    assert serialize(average(shuffled), SMALL) == serialize(average(updates), SMALL)
 
 
 def test_order_does_not_matter_where_float64_alone_would_round() -> None:
@@ -58,9 +58,9 @@ def test_order_does_not_matter_where_float64_alone_would_round() -> None:
     updates = [(drawn(seed, layout), int(random.integers(1, 2**29))) for seed in range(12)]
     forward, backward = FedAvg(layout), FedAvg(layout)
     for ahead, behind in zip(updates, reversed(updates), strict=True):
-        forward.add(in_memory(ahead[0]), ahead[1])
-        backward.add(in_memory(behind[0]), behind[1])
-    assert serialise(forward.result(), layout) == serialise(backward.result(), layout)
+        forward.add(flatten_arrays(ahead[0]), ahead[1])
+        backward.add(flatten_arrays(behind[0]), behind[1])
+    assert serialize(forward.result(), layout) == serialize(backward.result(), layout)
 
 
 @given(models(WEIGHTS), st.lists(st.integers(1, 10**6), min_size=1, max_size=5))
@@ -71,11 +71,11 @@ def test_the_mean_of_one_model_is_that_model(model: Arrays, counts: list[int]) -
 
 def test_it_can_go_on_after_a_result() -> None:
     mean = FedAvg(SMALL)
-    mean.add(in_memory(drawn(1)), 10)
+    mean.add(flatten_arrays(drawn(1)), 10)
     first = mean.result()
-    mean.add(in_memory(drawn(2)), 30)
+    mean.add(flatten_arrays(drawn(2)), 30)
     expected = average([(drawn(1), 10), (drawn(2), 30)])
-    assert serialise(mean.result(), SMALL) == serialise(expected, SMALL)
+    assert serialize(mean.result(), SMALL) == serialize(expected, SMALL)
     assert all(np.array_equal(first[name], drawn(1)[name]) for name in first)
     assert all(array.dtype == np.float32 for array in mean.result().values())
 
@@ -102,15 +102,15 @@ def test_the_largest_floats_and_counts_do_not_overflow() -> None:
 )
 def test_another_model_is_refused_and_adds_nothing(wrong: Arrays) -> None:
     mean = FedAvg(SMALL)
-    mean.add(in_memory(drawn(1)), 1)
+    mean.add(flatten_arrays(drawn(1)), 1)
     with pytest.raises(ValueError, match="missing or has not"):
-        mean.add(in_memory(wrong), 1)
+        mean.add(flatten_arrays(wrong), 1)
     assert all(np.array_equal(array, drawn(1)[name]) for name, array in mean.result().items())
 
 
 def test_no_samples_no_updates_no_other_types() -> None:
     with pytest.raises(ValueError, match="has no weight"):
-        FedAvg(SMALL).add(in_memory(drawn(1)), 0)
+        FedAvg(SMALL).add(flatten_arrays(drawn(1)), 0)
     with pytest.raises(ValueError, match="no update"):
         FedAvg(SMALL).result()
     with pytest.raises(ValueError, match="only F32"):

@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Arrays, parse_model, serialise_model, state_name
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Arrays, parse_model, serialize_model, state_name
 from appliance.aggregation.update_validation import is_finite
-from appliance.common.model_metadata import MOST_SAMPLES, ModelLayout, TensorLayout
+from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 from tests.unit.aggregation.test_fedavg import WEIGHTS
@@ -30,10 +30,10 @@ def settings(name: str, **numbers: float) -> Aggregation:
 
 def one_round(chosen: Aggregation, base: bytes, updates: Updates, layout: ModelLayout = SMALL) -> bytes:
     """Do a round as a leader does that knows of the rounds before it nothing but the base model's bytes."""
-    strategy = strategy_for(chosen, layout, lambda: parse_model(base, layout))
+    strategy = create_strategy(chosen, layout, lambda: parse_model(base, layout))
     for arrays, samples in updates:
-        strategy.add(in_memory(arrays), samples)
-    return serialise_model(strategy.result(), layout)
+        strategy.add(flatten_arrays(arrays), samples)
+    return serialize_model(strategy.result(), layout)
 
 
 @dataclass
@@ -56,7 +56,7 @@ class Reference:
         if self.settings.strategy == "fedavgm":
             # Hsu et al. 2019, FedAvgM: v = beta v + change, w = w + v; here times a server learning rate.
             self.first = beta1 * self.first + change
-            self.model = self.model + self.settings.server_step * self.first
+            self.model = self.model + self.settings.effective_server_learning_rate * self.first
             return
         # Reddi et al. 2021, Algorithm 2.
         self.first = beta1 * self.first + (1 - beta1) * change
@@ -64,7 +64,9 @@ class Reference:
             self.second = beta2 * self.second + (1 - beta2) * change**2
         else:
             self.second = self.second - (1 - beta2) * change**2 * np.sign(self.second - change**2)
-        self.model = self.model + self.settings.server_step * self.first / (np.sqrt(self.second) + self.settings.tau)
+        self.model = self.model + self.settings.effective_server_learning_rate * self.first / (
+            np.sqrt(self.second) + self.settings.tau
+        )
 
 
 def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
@@ -96,7 +98,7 @@ def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
 @pytest.mark.parametrize("layout", [SMALL, LARGE], ids=["small", "large"])
 def test_several_rounds_are_the_papers_formula(chosen: Aggregation, layout: ModelLayout) -> None:
     base = drawn(99, layout)
-    content = serialise_model(base, layout)
+    content = serialize_model(base, layout)
     references = {name: Reference(chosen, array.astype(np.float64)) for name, array in base.items()}
     for updates in rounds_of(layout, 6):
         content = one_round(chosen, content, updates, layout)
@@ -117,13 +119,13 @@ def test_several_rounds_are_the_papers_formula(chosen: Aggregation, layout: Mode
 def test_order_does_not_matter_bit_for_bit(name: str, updates: Updates, random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    base = one_round(settings(name), serialise_model(drawn(0), SMALL), [(drawn(1), 5)])
+    base = one_round(settings(name), serialize_model(drawn(0), SMALL), [(drawn(1), 5)])
     assert one_round(settings(name), base, shuffled) == one_round(settings(name), base, updates)
 
 
 @given(updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=4))
 def test_without_momentum_fedavgm_is_fedavg(updates: Updates) -> None:
-    base = serialise_model(drawn(0), SMALL)
+    base = serialize_model(drawn(0), SMALL)
     made = parse_model(one_round(settings("fedavgm", momentum=0.0), base, updates), SMALL)
     mean = parse_model(one_round(settings("mean"), base, updates), SMALL)
     assert all(np.allclose(made[name], mean[name], rtol=0, atol=1e-14) for name in mean)
@@ -131,7 +133,7 @@ def test_without_momentum_fedavgm_is_fedavg(updates: Updates) -> None:
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 def test_where_nobody_moves_and_nothing_rolls_the_model_stands_still(name: str) -> None:
-    base = serialise_model(drawn(0), SMALL)
+    base = serialize_model(drawn(0), SMALL)
     made = parse_model(one_round(settings(name), base, [(drawn(0), 3), (drawn(0), 5)]), SMALL)
     assert all(np.array_equal(made[key], array) for key, array in drawn(0).items())
 
@@ -140,9 +142,9 @@ def test_where_nobody_moves_and_nothing_rolls_the_model_stands_still(name: str) 
 @pytest.mark.parametrize("before", ["mean", "median", "fedavgm", "fedadam", "fedyogi"])
 def test_a_change_of_strategy_begins_anew_unless_the_state_means_the_same(name: str, before: str) -> None:
     updates = [(drawn(seed), 10) for seed in range(1, 4)]
-    base = one_round(settings(before), serialise_model(drawn(0), SMALL), updates)
+    base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
     parsed = parse_model(base, SMALL)
-    bare = serialise_model({tensor.name: parsed[tensor.name] for tensor in SMALL}, SMALL)
+    bare = serialize_model({tensor.name: parsed[tensor.name] for tensor in SMALL}, SMALL)
     goes_on = one_round(settings(name), base, updates) != one_round(settings(name), bare, updates)
     assert goes_on == (before == name or {before, name} == set(ADAPTIVE))
 
@@ -150,8 +152,8 @@ def test_a_change_of_strategy_begins_anew_unless_the_state_means_the_same(name: 
 @pytest.mark.parametrize("before", SERVER_OPTIMIZERS)
 def test_a_strategy_without_state_drops_it(before: str) -> None:
     updates = [(drawn(1), 10)]
-    base = one_round(settings(before), serialise_model(drawn(0), SMALL), updates)
-    assert one_round(settings("mean"), base, updates) == serialise_model(drawn(1), SMALL)
+    base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
+    assert one_round(settings("mean"), base, updates) == serialize_model(drawn(1), SMALL)
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
@@ -163,8 +165,8 @@ def test_finite_numbers_make_a_finite_model_whatever_the_state(name: str, data: 
     if name in ADAPTIVE:
         base |= {state_name("second", key): np.abs(array) for key, array in second.items()}
     chosen = settings(name, server_learning_rate=1e9, momentum=0.999, tau=1e-9)
-    updates = data.draw(st.lists(st.tuples(models(FINITE), st.integers(1, MOST_SAMPLES)), min_size=1, max_size=3))
-    content = serialise_model(base, SMALL)
+    updates = data.draw(st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=1, max_size=3))
+    content = serialize_model(base, SMALL)
     for _ in range(3):
         content = one_round(chosen, content, updates)
         made = parse_model(content, SMALL)
@@ -181,18 +183,18 @@ def test_state_that_no_step_can_have_made_counts_as_none(name: str, moment: str,
     if name == "fedavgm" and moment == "second":
         return
     updates = [(drawn(1), 10)]
-    base = parse_model(one_round(settings(name), serialise_model(drawn(0), SMALL), updates), SMALL)
+    base = parse_model(one_round(settings(name), serialize_model(drawn(0), SMALL), updates), SMALL)
     spoilt = {key: array.copy() for key, array in base.items()}
     spoilt[f"aggregation.{moment}/a.weight"][1, 1] = value
     bare = {tensor.name: base[tensor.name] for tensor in SMALL}
-    expected = one_round(settings(name), serialise_model(bare, SMALL), updates)
-    assert one_round(settings(name), serialise_model(spoilt, SMALL), updates) == expected
+    expected = one_round(settings(name), serialize_model(bare, SMALL), updates)
+    assert one_round(settings(name), serialize_model(spoilt, SMALL), updates) == expected
 
 
 def test_the_defaults_are_the_papers() -> None:
-    assert [settings(name).server_step for name in SERVER_OPTIMIZERS] == [1.0, 0.01, 0.01]
-    assert settings("fedadam", server_learning_rate=0.5).server_step == 0.5
+    assert [settings(name).effective_server_learning_rate for name in SERVER_OPTIMIZERS] == [1.0, 0.01, 0.01]
+    assert settings("fedadam", server_learning_rate=0.5).effective_server_learning_rate == 0.5
     fresh: Arrays = parse_model(
-        one_round(settings("fedyogi"), serialise_model(drawn(0), SMALL), [(drawn(0), 1)]), SMALL
+        one_round(settings("fedyogi"), serialize_model(drawn(0), SMALL), [(drawn(0), 1)]), SMALL
     )
     assert np.allclose(fresh[state_name("second", "scale")], 1e-6), "v begins at tau squared"

@@ -8,7 +8,7 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.serialization import Arrays, has_state, parse_model, serialise, serialise_model, state_name
+from appliance.aggregation.serialization import Arrays, has_state, parse_model, serialize, serialize_model, state_name
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError
 from tests.unit.aggregation.layouts import SMALL, drawn
@@ -19,12 +19,12 @@ def moment(which: str, seed: int) -> Arrays:
 
 
 MODELS = [drawn(0), drawn(0) | moment("first", 1), drawn(0) | moment("first", 1) | moment("second", 2)]
-FULL = serialise_model(MODELS[2], SMALL)
+FULL = serialize_model(MODELS[2], SMALL)
 
 
 @pytest.mark.parametrize("model", MODELS)
 def test_a_model_comes_back_with_its_state_as_the_library_writes_it(model: Arrays) -> None:
-    content = serialise_model(model, SMALL)
+    content = serialize_model(model, SMALL)
     parsed = parse_model(content, SMALL)
     assert {name: array.tobytes() for name, array in parsed.items()} == {
         name: array.tobytes() for name, array in model.items()
@@ -33,7 +33,7 @@ def test_a_model_comes_back_with_its_state_as_the_library_writes_it(model: Array
 
 
 def test_a_model_without_state_has_the_bytes_that_it_always_had() -> None:
-    assert serialise_model(MODELS[0], SMALL) == serialise(MODELS[0], SMALL)
+    assert serialize_model(MODELS[0], SMALL) == serialize(MODELS[0], SMALL)
 
 
 def test_whether_there_is_a_state_and_which() -> None:
@@ -62,14 +62,14 @@ def test_all_else_is_refused_and_can_not_be_written(wrong: Arrays) -> None:
     with pytest.raises(RemoteError):
         parse_model(safetensors.numpy.save(wrong), SMALL)
     with pytest.raises((ValueError, KeyError)):
-        serialise_model(wrong, SMALL)
+        serialize_model(wrong, SMALL)
 
 
 @pytest.mark.parametrize("model", MODELS[1:])
 def test_an_update_with_state_is_refused(model: Arrays) -> None:
-    parse_update(serialise_model(MODELS[0], SMALL), SMALL)
+    parse_update(serialize_model(MODELS[0], SMALL), SMALL)
     with pytest.raises(RemoteError, match="tensors, and 3 are expected"):
-        parse_update(serialise_model(model, SMALL), SMALL)
+        parse_update(serialize_model(model, SMALL), SMALL)
 
 
 def test_a_header_longer_than_any_state_needs_is_refused_unread() -> None:

@@ -8,10 +8,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import in_memory
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Arrays
-from appliance.common.model_metadata import MOST_SAMPLES, ModelLayout, TensorLayout
+from appliance.common.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
 from appliance.common.settings import Aggregation
 from tests.unit.aggregation.layouts import drawn, models
 from tests.unit.aggregation.test_strategies import FINITE, ROBUST, Updates, result
@@ -27,7 +27,7 @@ WHOLE = st.integers(-10_000, 10_000).map(float)
 """With these all distances are exact."""
 LARGEST = float(np.finfo(np.float32).max)
 FAR = st.builds(lambda value, sign: value * sign, st.floats(1024, LARGEST, width=32), st.sampled_from([1.0, -1.0]))
-HOSTILE = st.lists(st.tuples(models(FINITE), st.integers(1, MOST_SAMPLES)), min_size=2, max_size=2)
+HOSTILE = st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=2, max_size=2)
 
 
 def flat(models: Sequence[Arrays]) -> Matrix:
@@ -93,9 +93,9 @@ def test_krum_takes_the_updates_of_the_least_scores(updates: Updates, attackers:
 @pytest.mark.parametrize("count", [5, 6])
 def test_models_of_several_chunks(name: str, count: int) -> None:
     updates, base = [(drawn(seed, LARGE), 10 * seed) for seed in range(1, count + 1)], drawn(0, LARGE)
-    made = strategy_for(Aggregation(name), LARGE, lambda: base)  # type: ignore[arg-type]
+    made = create_strategy(Aggregation(name), LARGE, lambda: base)  # type: ignore[arg-type]
     for arrays, samples in updates:
-        made.add(in_memory(arrays), samples)
+        made.add(flatten_arrays(arrays), samples)
     assert close(made.result(), reference(name, updates, 1, base), 5.0)
 
 
@@ -122,7 +122,7 @@ def test_krum_takes_none_of_the_far_ones_even_if_they_agree(
     hostile = data.draw(st.lists(models(FAR), min_size=attackers, max_size=attackers))
     if agree:
         hostile = hostile[:1] * attackers
-    made = flat([result("krum", [(arrays, MOST_SAMPLES) for arrays in hostile + honest], attackers)])[0]
+    made = flat([result("krum", [(arrays, MAX_SAMPLES) for arrays in hostile + honest], attackers)])[0]
     assert (made >= flat(honest).min(axis=0)).all()
     assert (made <= flat(honest).max(axis=0)).all()
 
@@ -150,9 +150,9 @@ def test_the_share_of_hostile_updates_under_clipping_is_bounded_by_the_median_co
     base = {name: np.zeros_like(array) for name, array in drawn(0).items()}
     step = {name: np.ones_like(array) for name, array in base.items()}
     hostile = {name: np.full_like(array, -1e30) for name, array in base.items()}
-    equal = result("norm-clipping", [(step, 100)] * 4 + [(hostile, MOST_SAMPLES)], 1, base)
+    equal = result("norm-clipping", [(step, 100)] * 4 + [(hostile, MAX_SAMPLES)], 1, base)
     assert np.allclose(flat([equal]), (4 - 1) / 5), "of five equal shards one has a fifth"
-    skewed = result("norm-clipping", [(step, 1), (step, 1), (step, 100), (step, 100), (hostile, MOST_SAMPLES)], 1, base)
+    skewed = result("norm-clipping", [(step, 1), (step, 1), (step, 100), (step, 100), (hostile, MAX_SAMPLES)], 1, base)
     assert np.allclose(flat([skewed]), (202 - 100) / 302), "a third at the very most"
 
 
@@ -171,5 +171,5 @@ def test_the_largest_floats_have_a_mean(name: str) -> None:
     largest = {key: np.full_like(array, LARGEST) for key, array in drawn(0).items()}
     lowest = {key: -array for key, array in largest.items()}
     for updates in ([largest] * 4, [largest, largest, lowest, lowest]):
-        made = result(name, [(arrays, MOST_SAMPLES) for arrays in updates], 1, lowest)
+        made = result(name, [(arrays, MAX_SAMPLES) for arrays in updates], 1, lowest)
         assert np.isfinite(flat([made])).all()

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
-from appliance.aggregation.serialization import parse, serialise
+from appliance.aggregation.serialization import parse, serialize
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 
 FLOATS = st.floats(width=32)
-GOOD = serialise(drawn(0), SMALL)
+GOOD = serialize(drawn(0), SMALL)
 
 
 def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: bytes = b"") -> bytes:
@@ -30,7 +30,7 @@ def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: 
 
 @given(models(FLOATS))
 def test_parse_gives_back_what_was_serialised(model: dict[str, np.ndarray]) -> None:
-    parsed = parse(serialise(model, SMALL), SMALL)
+    parsed = parse(serialize(model, SMALL), SMALL)
     assert parsed.keys() == model.keys()
     assert all(parsed[name].tobytes() == model[name].tobytes() for name in model)
     assert all(parsed[name].shape == model[name].shape for name in model)
@@ -38,13 +38,13 @@ def test_parse_gives_back_what_was_serialised(model: dict[str, np.ndarray]) -> N
 
 @given(models(FLOATS))
 def test_the_bytes_are_those_of_the_library(model: dict[str, np.ndarray]) -> None:
-    assert serialise(model, SMALL) == safetensors.numpy.save(model)
+    assert serialize(model, SMALL) == safetensors.numpy.save(model)
 
 
 def test_bytes_do_not_depend_on_the_order_or_the_strides_of_the_arrays() -> None:
     model = drawn(1)
     turned = {name: np.array(model[name], order="F") for name in reversed(model)}
-    assert serialise(turned, SMALL) == serialise(model, SMALL)
+    assert serialize(turned, SMALL) == serialize(model, SMALL)
 
 
 def test_parsing_copies_nothing_and_can_not_change_the_bytes() -> None:
@@ -58,7 +58,7 @@ def test_parsing_copies_nothing_and_can_not_change_the_bytes() -> None:
 )
 def test_serialise_refuses_other_arrays(wrong: dict[str, np.ndarray]) -> None:
     with pytest.raises(ValueError, match="layout"):
-        serialise(wrong, SMALL)
+        serialize(wrong, SMALL)
 
 
 def test_metadata_and_another_order_of_tensors_are_legal() -> None:

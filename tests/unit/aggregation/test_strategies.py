@@ -8,36 +8,36 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.aggregation.factory import strategy_for
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Arrays, parse_model, serialise, serialise_model
+from appliance.aggregation.factory import create_strategy
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Arrays, parse_model, serialize, serialize_model
 from appliance.aggregation.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
-from appliance.common.model_metadata import MOST_SAMPLES, TensorLayout
+from appliance.common.model_metadata import MAX_SAMPLES, TensorLayout
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation
 from tests.unit.aggregation.layouts import SMALL, drawn, models
 
 NAMES = get_args(next(iter(Aggregation.__annotations__.values())))
-ROBUST = [name for name in NAMES if Aggregation(name).bears]
+ROBUST = [name for name in NAMES if Aggregation(name).tolerated_attackers]
 FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
-COUNTS = st.integers(1, MOST_SAMPLES)
+COUNTS = st.integers(1, MAX_SAMPLES)
 Updates = list[tuple[Arrays, int]]
 
 
 def strategy(name: str, attackers: int = 1, base: Arrays | None = None) -> Strategy:
     settings = Aggregation(name, attackers)  # type: ignore[arg-type]
-    return strategy_for(settings, SMALL, lambda: drawn(0) if base is None else base)
+    return create_strategy(settings, SMALL, lambda: drawn(0) if base is None else base)
 
 
 def result(name: str, updates: Updates, attackers: int = 1, base: Arrays | None = None) -> Arrays:
     made = strategy(name, attackers, base)
     for arrays, samples in updates:
-        made.add(in_memory(arrays), samples)
+        made.add(flatten_arrays(arrays), samples)
     return made.result()
 
 
 def least(name: str, attackers: int = 1) -> int:
-    return Aggregation(name, attackers).least_updates  # type: ignore[arg-type]
+    return Aggregation(name, attackers).min_updates  # type: ignore[arg-type]
 
 
 def test_every_name_of_the_configuration_has_a_strategy() -> None:
@@ -60,11 +60,11 @@ def test_what_can_be_sent_gives_a_model_that_can_be_sent(name: str, updates: Upd
     """Also the largest floats, denormals and negative zeros, with any counts: no infinity, no NaN, no warning."""
     for arrays, samples in updates:
         check_samples(samples)
-        parse_update(serialise(arrays, SMALL), SMALL)
+        parse_update(serialize(arrays, SMALL), SMALL)
     made = result(name, updates, base=base)
     assert all(is_finite(array) for array in made.values())
-    parse_model(serialise_model(made, SMALL), SMALL)
-    parse_update(serialise({tensor.name: made[tensor.name] for tensor in SMALL}, SMALL), SMALL)
+    parse_model(serialize_model(made, SMALL), SMALL)
+    parse_update(serialize({tensor.name: made[tensor.name] for tensor in SMALL}, SMALL), SMALL)
 
 
 @pytest.mark.parametrize("name", ROBUST)
@@ -76,19 +76,19 @@ def test_what_can_be_sent_gives_a_model_that_can_be_sent(name: str, updates: Upd
 def test_order_does_not_matter_bit_for_bit(name: str, updates: Updates, base: Arrays, random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert serialise(result(name, shuffled, base=base), SMALL) == serialise(result(name, updates, base=base), SMALL)
+    assert serialize(result(name, shuffled, base=base), SMALL) == serialize(result(name, updates, base=base), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_order_does_not_matter_between_zero_and_negative_zero(name: str) -> None:
     zeros = [({name: np.full_like(a, sign) for name, a in drawn(0).items()}, 10) for sign in (0.0, 0.0, -0.0, -0.0, 1)]
-    made = {serialise_model(result(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
+    made = {serialize_model(result(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
     assert len(made) == 1
 
 
 def test_order_does_not_matter_among_equal_scores() -> None:
     steps = [({name: np.full_like(a, step) for name, a in drawn(0).items()}, 10) for step in range(5)]
-    made = {serialise(result("krum", list(order)), SMALL) for order in itertools.permutations(steps)}
+    made = {serialize(result("krum", list(order)), SMALL) for order in itertools.permutations(steps)}
     assert len(made) == 1, "1, 2 and 3 are all as near to two others, and two of them are taken"
 
 
@@ -102,8 +102,8 @@ def test_of_equal_updates_the_result_is_that_update(name: str, model: Arrays, co
 @pytest.mark.parametrize("name", ["median", "trimmed-mean", "krum"])
 def test_a_sample_count_buys_no_weight(name: str) -> None:
     modest = [(drawn(seed), 10) for seed in range(5)]
-    absurd = [(drawn(0), MOST_SAMPLES), *modest[1:]]
-    assert serialise(result(name, absurd), SMALL) == serialise(result(name, modest), SMALL)
+    absurd = [(drawn(0), MAX_SAMPLES), *modest[1:]]
+    assert serialize(result(name, absurd), SMALL) == serialize(result(name, modest), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -111,16 +111,16 @@ def test_arrays_are_left_alone_and_another_model_is_refused(name: str) -> None:
     updates = [(drawn(seed), 10) for seed in range(5)]
     made = strategy(name)
     for arrays, samples in updates:
-        made.add(in_memory(arrays), samples)
+        made.add(flatten_arrays(arrays), samples)
     for wrong in ({}, drawn(9) | {"scale": np.zeros(2, np.float32)}):
         with pytest.raises(ValueError, match="missing or has not"):
-            made.add(in_memory(wrong), 10)
+            made.add(flatten_arrays(wrong), 10)
     with pytest.raises(ValueError, match="has no weight"):
-        made.add(in_memory(drawn(9)), 0)
-    before = serialise_model(made.result(), SMALL)
-    assert before == serialise_model(made.result(), SMALL)
+        made.add(flatten_arrays(drawn(9)), 0)
+    before = serialize_model(made.result(), SMALL)
+    assert before == serialize_model(made.result(), SMALL)
     for seed, (arrays, _) in enumerate(updates):
-        assert serialise(arrays, SMALL) == serialise(drawn(seed), SMALL)
+        assert serialize(arrays, SMALL) == serialize(drawn(seed), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -135,13 +135,13 @@ def test_with_too_few_updates_there_is_no_result(name: str, attackers: int) -> N
 @pytest.mark.parametrize("name", NAMES)
 def test_only_float32_is_taken(name: str) -> None:
     with pytest.raises(ValueError, match="only F32"):
-        strategy_for(Aggregation(name), (TensorLayout("steps", "I64", (1,)),), dict)  # type: ignore[arg-type]
+        create_strategy(Aggregation(name), (TensorLayout("steps", "I64", (1,)),), dict)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_no_network_may_use_the_names_of_state(name: str) -> None:
     with pytest.raises(ValueError, match=r"begin with aggregation\. are for a strategy's state"):
-        strategy_for(Aggregation(name), (TensorLayout("aggregation.first/w", "F32", (1,)),), dict)  # type: ignore[arg-type]
+        create_strategy(Aggregation(name), (TensorLayout("aggregation.first/w", "F32", (1,)),), dict)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -152,7 +152,7 @@ def test_only_those_that_need_the_base_ask_for_it(name: str) -> None:
         asked.append(name)
         return drawn(0)
 
-    strategy_for(Aggregation(name), SMALL, base)  # type: ignore[arg-type]
+    create_strategy(Aggregation(name), SMALL, base)  # type: ignore[arg-type]
     assert asked == ([name] if name in ("norm-clipping", *SERVER_OPTIMIZERS) else [])
 
 
@@ -160,5 +160,5 @@ def test_norm_clipping_takes_a_base_with_another_strategys_state() -> None:
     updates = [(drawn(seed), 10) for seed in range(1, 4)]
     with_state = result("fedadam", [(drawn(9), 10)])
     bare = {tensor.name: with_state[tensor.name] for tensor in SMALL}
-    expected = serialise(result("norm-clipping", updates, base=bare), SMALL)
-    assert serialise(result("norm-clipping", updates, base=with_state), SMALL) == expected
+    expected = serialize(result("norm-clipping", updates, base=bare), SMALL)
+    assert serialize(result("norm-clipping", updates, base=with_state), SMALL) == expected

@@ -3,16 +3,16 @@
 import numpy as np
 import pytest
 
-from appliance.aggregation.serialization import serialise
+from appliance.aggregation.serialization import serialize
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.common.errors import RemoteError
-from appliance.common.model_metadata import MOST_SAMPLES
+from appliance.common.model_metadata import MAX_SAMPLES
 from tests.unit.aggregation.layouts import SMALL, drawn
 
 
 def test_a_sound_update_is_returned_as_it_is() -> None:
     model = drawn(3)
-    parsed = parse_update(serialise(model, SMALL), SMALL)
+    parsed = parse_update(serialize(model, SMALL), SMALL)
     assert all(np.array_equal(parsed[name], model[name]) for name in model)
 
 
@@ -22,7 +22,7 @@ def test_a_value_that_is_not_finite_is_refused_by_the_name_of_its_tensor(name: s
     model = drawn(3)
     model[name].reshape(-1)[-1:] = value
     with pytest.raises(RemoteError, match=f"{name} holds a value that is not finite"):
-        parse_update(serialise(model, SMALL), SMALL)
+        parse_update(serialize(model, SMALL), SMALL)
 
 
 def test_largest_floats_are_finite_and_so_is_nothing() -> None:
@@ -31,12 +31,12 @@ def test_largest_floats_are_finite_and_so_is_nothing() -> None:
     assert is_finite(np.empty(0, np.float32))
 
 
-@pytest.mark.parametrize("samples", [1, 12_000, MOST_SAMPLES])
+@pytest.mark.parametrize("samples", [1, 12_000, MAX_SAMPLES])
 def test_credible_sample_counts_pass(samples: int) -> None:
     check_samples(samples)
 
 
-@pytest.mark.parametrize("samples", [-1, 0, MOST_SAMPLES + 1])
+@pytest.mark.parametrize("samples", [-1, 0, MAX_SAMPLES + 1])
 def test_other_sample_counts_are_refused(samples: int) -> None:
     with pytest.raises(RemoteError, match="must stand for 1 to"):
         check_samples(samples)

@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench.failover_animation import Recording, draw
+from bench.failover_animation import Recording, render_svg
 
 SVG = "{http://www.w3.org/2000/svg}"
 MOST_BYTES = 60_000
@@ -27,7 +27,7 @@ RECORDING = Recording(
 
 @pytest.fixture(scope="module")
 def svg() -> str:
-    return draw(RECORDING)
+    return render_svg(RECORDING)
 
 
 def test_it_needs_nothing_else(svg: str) -> None:

@@ -7,9 +7,9 @@ import pytest
 
 from appliance.local.cluster import LocalCluster
 from appliance.operator.views import LineageEntry
-from bench.peers.figures import figures
-from bench.peers.measure import Samples, wait_until_judged
-from bench.peers.ours import OurTeam
+from bench.peers.figures import summarize
+from bench.peers.measure import RunResult, wait_until_evaluated
+from bench.peers.ours import P2pflNodeRun
 from tests.unit.bench.test_figures import run
 from tests.unit.operator.entries import entry
 
@@ -36,22 +36,22 @@ class Node:
 
 
 @pytest.fixture
-def team() -> OurTeam:
-    return OurTeam(cast("LocalCluster", SimpleNamespace(nodes=[Node()])))
+def team() -> P2pflNodeRun:
+    return P2pflNodeRun(cast("LocalCluster", SimpleNamespace(nodes=[Node()])))
 
 
-def test_the_last_model_of_a_run_has_an_accuracy(team: OurTeam) -> None:
+def test_the_last_model_of_a_run_has_an_accuracy(team: P2pflNodeRun) -> None:
     assert [model.accuracy for model in team.models()] == [0.9, 0.91, None]
-    models = wait_until_judged(team, 2, within_s=5.0)
+    models = wait_until_evaluated(team, 2, timeout_s=5.0)
     assert [model.accuracy for model in models[:3]] == [0.9, 0.91, 0.92]
 
 
-def test_a_model_keeps_its_time_when_it_is_judged(team: OurTeam) -> None:
+def test_a_model_keeps_its_time_when_it_is_judged(team: P2pflNodeRun) -> None:
     before = [model.at for model in team.models()]
     assert [model.at for model in team.models()][:3] == before
 
 
-def test_figures_of_our_runs_have_an_accuracy_and_the_seconds_to_it(team: OurTeam) -> None:
+def test_figures_of_our_runs_have_an_accuracy_and_the_seconds_to_it(team: P2pflNodeRun) -> None:
     other = run(0.0, 1.0)
-    ours = Samples(tuple(wait_until_judged(team, 2, within_s=5.0)[:3]), 5.0, other.memory, 1.0, other.load)
-    assert figures([ours]).accuracy == pytest.approx(0.92)
+    ours = RunResult(tuple(wait_until_evaluated(team, 2, timeout_s=5.0)[:3]), 5.0, other.memory, 1.0, other.load)
+    assert summarize([ours]).accuracy == pytest.approx(0.92)

@@ -12,45 +12,49 @@ from appliance.local.experiment import failover, report, table_one
 from appliance.local.experiment.result import Result
 from bench import large_cluster, scaling
 from bench.peers.measure import Recovery
-from bench.peers.table import Entry, as_json
+from bench.peers.table import FrameworkResults, as_json
 from bench.results import pages, store
-from bench.results.__main__ import answer, command
+from bench.results.__main__ import build_command, read_output
 from bench.results.blocks import BLOCKS
-from bench.results.parts import PARTS
-from bench.results.store import Measured, Values
+from bench.results.parts import BENCHMARKS
+from bench.results.store import Measurement, Values
 from tests.unit.bench.test_figures import run
 from tests.unit.local.experiment.test_sweeps import KILLS
 from tests.unit.local.experiment.test_table_one import GOOD
 
 
-@pytest.mark.parametrize("page", pages.pages(), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", pages.find_pages(), ids=lambda page: page.name)
 def test_pages_give_the_figures_that_were_measured(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert text == pages.filled(text, store.load()), "type: python -m bench.results --write"
+    assert text == pages.render(text, store.load()), "type: python -m bench.results --write"
 
 
 def test_all_that_is_measured_is_in_a_page() -> None:
-    assert store.load().keys() == PARTS.keys()
-    places = {place[2] for page in pages.pages() for place in pages.PLACE.finditer(page.read_text(encoding="utf-8"))}
+    assert store.load().keys() == BENCHMARKS.keys()
+    places = {
+        place[2]
+        for page in pages.find_pages()
+        for place in pages.PLACEHOLDER.finditer(page.read_text(encoding="utf-8"))
+    }
     assert places == {"machine", *BLOCKS}
 
 
 def test_a_table_has_medians_and_their_spread_and_no_row_without_a_figure() -> None:
     measured = {
-        "a": Measured("measure a", "a laptop", {"x": [3.0, 1.0, 2.0], "y": []}),
-        "b": Measured("measure b", "a laptop", {}),
-        "c": Measured("measure c", "a server", {"z": [4.0]}),
+        "a": Measurement("measure a", "a laptop", {"x": [3.0, 1.0, 2.0], "y": []}),
+        "b": Measurement("measure b", "a laptop", {}),
+        "c": Measurement("measure c", "a server", {"z": [4.0]}),
     }
     blocks = {"a": "| x | {a[x]:.1f} |\n| y | {a[y]:.1f} |", "c": "{c[z]:.0f}"}
     text = "".join(f"<!-- measured: {name} -->\nold\n<!-- end -->\n" for name in ("machine", "a", "c"))
-    machine, a, c = pages.filled(text, measured, blocks).split("<!-- end -->\n")[:3]
+    machine, a, c = pages.render(text, measured, blocks).split("<!-- end -->\n")[:3]
     assert machine == "<!-- measured: machine -->\na laptop\n"
     assert a == "<!-- measured: a -->\n| x | 2.0 (1.0 to 3.0) |\n\n`measure a`\n"
     assert c == "<!-- measured: c -->\n4\n\n`measure c`, on a server\n"
 
 
 def test_what_is_kept_can_be_read_again(tmp_path: Path) -> None:
-    measured = {"a": Measured("measure a", "a laptop", {"x": [3.0, 1.0], "y": []})}
+    measured = {"a": Measurement("measure a", "a laptop", {"x": [3.0, 1.0], "y": []})}
     store.save(measured, tmp_path / "results.json")
     assert store.load(tmp_path / "results.json") == measured
     assert '"x": [3.0, 1.0]' in (tmp_path / "results.json").read_text()
@@ -60,46 +64,50 @@ def test_an_answer_is_a_file_or_in_a_folder_or_printed(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("1")
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder" / "table1.json").write_text("2")
-    assert [answer(tmp_path / name, b"3") for name in ("file", "folder", "nothing")] == [1, 2, 3]
+    assert [read_output(tmp_path / name, b"3") for name in ("file", "folder", "nothing")] == [1, 2, 3]
 
 
 def test_a_command_runs_with_its_data() -> None:
-    words = command(PARTS["table1"].command, Path("/data"), Path("/out"))
+    words = build_command(BENCHMARKS["table1"].command, Path("/data"), Path("/out"))
     assert words[-6:] == ["--data", "mnist:/data", "--seeds", "3", "--out", "/out"]
 
 
 def _written(result: Result) -> Any:
-    return json.loads(report.encoded(result, {}, datetime.now(UTC)))
+    return json.loads(report.to_json(result, {}, datetime.now(UTC)))
 
 
 def test_the_papers_table_has_a_figure_for_each_seed() -> None:
-    found = PARTS["table1"].read(_written(table_one.result_of(GOOD, table_one.MNIST, is_mnist=True)))
+    found = BENCHMARKS["table1"].extract(_written(table_one.build_result(GOOD, table_one.MNIST, is_mnist=True)))
     assert found["aggregated"] == pytest.approx([96.4, 96.2])
     assert found["participants"] == pytest.approx([94.4, 94.4])
 
 
 def test_kills_have_a_median_and_a_worst_one() -> None:
-    found = PARTS["failover"].read(_written(failover.result_of(KILLS, [], data="mnist", seed=0)))
+    found = BENCHMARKS["failover"].extract(_written(failover.build_result(KILLS, [], data="mnist", seed=0)))
     assert found["leader_s"] == pytest.approx([0.95])
     assert found["worst model_s"] == [3.25]
 
 
 def test_sizes_are_told_apart() -> None:
-    cost = scaling.Cost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0)
-    assert PARTS["scaling"].read([dataclasses.asdict(cost)]) == {"5 round_s": [1.0], "5 cpu_s": [0.5], "5 mb": [4.0]}
-    large = large_cluster.Measured(10, 7.0, {}, 200.0, 300.0, 0.0, 100.0, 1.0, 900.0, 0.1, 1)
-    found = PARTS["large"].read([dataclasses.asdict(large)])
+    cost = scaling.RoundCost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0)
+    assert BENCHMARKS["scaling"].extract([dataclasses.asdict(cost)]) == {
+        "5 round_s": [1.0],
+        "5 cpu_s": [0.5],
+        "5 mb": [4.0],
+    }
+    large = large_cluster.RunResult(10, 7.0, {}, 200.0, 300.0, 0.0, 100.0, 1.0, 900.0, 0.1, 1)
+    found = BENCHMARKS["large"].extract([dataclasses.asdict(large)])
     assert found == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
 
 
 def test_a_contender_that_made_no_model_after_a_kill_has_no_seconds() -> None:
     runs = [run(0.0, 1.0, 3.0)]
     entries = {
-        "ours": Entry("Ours", runs, [Recovery("the leader", 1.5, 1.6, "")]),
-        "other": Entry("Other", runs, [Recovery("the server", None, 60.0, "")]),
-        "broken": Entry("Broken", failures=["run 1 of 1: no"]),
+        "ours": FrameworkResults("Ours", runs, [Recovery("the leader", 1.5, 1.6, "")]),
+        "other": FrameworkResults("Other", runs, [Recovery("the server", None, 60.0, "")]),
+        "broken": FrameworkResults("Broken", failures=["run 1 of 1: no"]),
     }
-    found = PARTS["peers"].read(json.loads(json.dumps(as_json(entries))))
+    found = BENCHMARKS["peers"].extract(json.loads(json.dumps(as_json(entries))))
     assert (found["ours next_model_s"], found["other next_model_s"]) == ([1.5], [])
     assert (found["ours round_s"], found["broken round_s"]) == ([2.0], [])
 

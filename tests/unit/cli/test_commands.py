@@ -20,10 +20,10 @@ from appliance.cli.main import main
 from appliance.cli.status import render
 from appliance.common.settings import Member
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.http.server import served as served_routes
+from appliance.http.server import serve_routes as served_routes
 from appliance.http.server import unix_listener
-from appliance.operator.diagnostics import advised
-from appliance.operator.formatting import duration
+from appliance.operator.diagnostics import diagnose
+from appliance.operator.formatting import format_duration
 from appliance.operator.views import MembersView, Status, WaitingView
 from appliance.protocol.requests import RemoveMember, Request
 from tests.browser.scenes import SCENES
@@ -312,9 +312,9 @@ async def _agree(_: Request) -> None:
 
 
 async def test_a_member_that_does_not_catch_up_is_said(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member.CAUGHT_UP_WITHIN_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member.CATCH_UP_TIMEOUT_S", 0.3)
     fake = FakeNode()
-    monkeypatch.setattr(fake, "ask", _agree)
+    monkeypatch.setattr(fake, "submit_request", _agree)
     async with served(fake, node / "state"):
         result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
         assert result.exit_code == 1
@@ -330,9 +330,9 @@ async def test_a_member_that_does_not_catch_up_is_said(node: Path, monkeypatch: 
 
 
 async def test_a_removal_that_is_not_committed_is_no_removal(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.cli.member.REMOVED_WITHIN_S", 0.3)
+    monkeypatch.setattr("appliance.cli.member.REMOVE_TIMEOUT_S", 0.3)
     fake = FakeNode()
-    monkeypatch.setattr(fake, "ask", _agree)
+    monkeypatch.setattr(fake, "submit_request", _agree)
     async with served(fake, node / "state"):
         result = await _ask(node, "member", "remove", "node1")
     assert _sentence(result).startswith("node1 is not removed after 0 s: too few members have agreed;")
@@ -343,7 +343,7 @@ def _one_request_short(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
     voters = {f"node{number}": Member(f"10.0.0.{number + 1}", 7000, 7001) for number in range(4)}
     fake.membership = MembersView(voters, {}, {"node3": ["node0"]}, askers_needed=2)
-    monkeypatch.setattr(fake, "ask", _agree)
+    monkeypatch.setattr(fake, "submit_request", _agree)
     return fake
 
 
@@ -404,7 +404,7 @@ def _rendered() -> list[str]:
     ]
     many = {f"node{number}": "up" if number % 2 else "down" for number in range(30)}
     faults = ["state: /var/lib/p2pfl-node/models: No space left on device [28]"]
-    return _shown(advised(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
+    return _shown(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
 
 
 def test_a_status_fits_a_terminal_of_80_columns() -> None:
@@ -456,7 +456,7 @@ def test_what_others_said_is_no_markup() -> None:
     ],
 )
 def test_durations_are_for_people(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------

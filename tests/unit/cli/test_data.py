@@ -10,7 +10,7 @@ import safetensors.numpy
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.settings import Data, TaskSettings
 from appliance.common.study import Study
 from appliance.config import template
@@ -83,8 +83,8 @@ def test_which_table_is_meant(folder: Path) -> None:
 async def _statistics(folder: Path, tensors: dict[str, np.ndarray], study: Study = LOANS) -> Result:
     node, content = FakeNode(), safetensors.numpy.save(tensors)
     node.details = [details(study)]
-    node.entries = [msgspec.structs.replace(entry(4), study=study.name, digest=digest_of(content))]
-    node.bytes = {digest_of(content): content}
+    node.entries = [msgspec.structs.replace(entry(4), study=study.name, digest=compute_digest(content))]
+    node.bytes = {compute_digest(content): content}
     async with served(node, folder / "state"):
         return await asyncio.to_thread(_run, folder, "data", "statistics")
 

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
@@ -188,7 +188,7 @@ def test_a_plan_that_can_not_work_is_refused(tmp_path: Path, arguments: list[str
 def test_what_is_written_reads_back_as_it_was(tmp_path: Path) -> None:
     plan = ClusterPlan(
         nodes=3,
-        task=TaskSettings("my_task:make", code=digest_of(b"code")),
+        task=TaskSettings("my_task:make", code=compute_digest(b"code")),
         code=tmp_path,
         rounds=Rounds(interval_s=0.5, quorum=3),
         aggregation=Aggregation("median"),

@@ -2,7 +2,7 @@
 
 import logging
 
-from appliance.cli.log_setup import Repeats
+from appliance.cli.log_setup import DuplicateFilter
 from appliance.common.ids import Monotonic
 
 
@@ -11,7 +11,7 @@ class _Log:
 
     def __init__(self) -> None:
         self.now = Monotonic(1000.0)
-        self._filter = Repeats(lambda: self.now)
+        self._filter = DuplicateFilter(lambda: self.now)
 
     def say(self, after_s: float, text: str, *arguments: object, level: int = logging.INFO, **extra: object) -> str:
         self.now = Monotonic(self.now + after_s)
@@ -46,5 +46,5 @@ def test_memory_is_bounded() -> None:
     log = _Log()
     for number in range(1000):
         log.say(0, "line %d", number)
-    assert len(log._filter._said) == 256
+    assert len(log._filter._last_logged) == 256
     assert log.say(0, "line %d", 0), "the longest unseen is forgotten first"

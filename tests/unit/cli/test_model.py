@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 from torch import nn
 
 from appliance.cli.main import main
-from appliance.common.ids import Version, digest_of
+from appliance.common.ids import Version, compute_digest
 from appliance.common.settings import Data, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.config.cluster_init import ClusterPlan, create_cluster
@@ -26,8 +26,8 @@ from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.shared_tensors import Network
-from appliance.trainer.tabular import feature_encoder
 from appliance.trainer.tabular import task as tabular
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.trainer import Trainer
 from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
@@ -51,7 +51,7 @@ def network(weights: bytes) -> nn.Module:
 def fake(weights: list[bytes]) -> FakeNode:
     """A node with four versions: the first one's bytes are gone, and the newest is an earlier one again."""
     node = FakeNode()
-    digests = [digest_of(b"gone"), *map(digest_of, weights)]
+    digests = [compute_digest(b"gone"), *map(compute_digest, weights)]
     node.entries = [
         msgspec.structs.replace(
             entry(version, 0.9), digest=digests[version], base=digests[version - 1] if version else None
@@ -120,7 +120,7 @@ async def test_the_bytes_as_committed_are_written_with_their_entry(
     assert result.exit_code == 0, result.output
     assert out.read_bytes() == weights[0]
     notes = json.loads((tmp_path / "m1.safetensors.json").read_text())
-    assert (notes["cluster"], notes["version"], notes["digest"]) == ("p2pfl", 1, digest_of(weights[0]))
+    assert (notes["cluster"], notes["version"], notes["digest"]) == ("p2pfl", 1, compute_digest(weights[0]))
     assert notes["format"] == "safetensors"
     assert msgspec.convert({**notes["lineage"], "here": False}, LineageEntry) == fake.entries[1]
 
@@ -184,14 +184,14 @@ async def test_a_program_for_serving_says_what_the_network_says(
 def loans(fake: FakeNode) -> FakeNode:
     """A node whose version 1 says that whoever earns more than nothing repays."""
     options: dict[str, object] = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "hidden": []}
-    task = tabular.network_of(feature_encoder.parse(options))
+    task = tabular.build_network(parse_options(options))
     task.load_state_dict(
         {"0.pooled": torch.zeros(4, 2), "1.weight": torch.tensor([[0.0] * 3, [9.0, 0, 0]]), "1.bias": torch.zeros(2)}
     )
     content = safetensors.torch.save(dict(task.state_dict()))
     fake.details = [details(Study("digits", task=TaskSettings("tabular", options=options)))]
-    fake.entries[1] = msgspec.structs.replace(fake.entries[1], digest=digest_of(content))
-    fake.bytes[digest_of(content)] = content
+    fake.entries[1] = msgspec.structs.replace(fake.entries[1], digest=compute_digest(content))
+    fake.bytes[compute_digest(content)] = content
     return fake
 
 
@@ -216,7 +216,7 @@ async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: Fak
 def own(folder: Path, loans: FakeNode) -> LocalModelRecord:
     """What this site has of its own: a model which says the contrary, and counts for nine tenths."""
     study = loans.details[0].study
-    network = tabular.network_of(feature_encoder.parse(study.task.options))
+    network = tabular.build_network(parse_options(study.task.options))
     network.load_state_dict(
         {"0.pooled": torch.zeros(4, 2), "1.weight": torch.tensor([[9.0, 0, 0], [0.0] * 3]), "1.bias": torch.zeros(2)}
     )
@@ -265,14 +265,14 @@ async def test_a_program_that_answers_as_this_site_does(
 
 async def test_amounts_are_predicted_with_their_total(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
     options: dict[str, object] = {"label": "cost", "numbers": ["days"], "hidden": []}
-    task = tabular.network_of(feature_encoder.parse(options))
+    task = tabular.build_network(parse_options(options))
     known = torch.tensor([[9.0, 9, 9], [0, 0, 0], [0, 0, 1000], [1, 1, 100]])
     weight = torch.tensor([[1.0, 0, 0], [0, 0, 0], [2.0, 0, 0]])
     task.load_state_dict({"encoder.pooled": known, "layers.0.weight": weight, "layers.0.bias": torch.zeros(3)})
     content = safetensors.torch.save(dict(task.state_dict()))
     fake.details = [details(Study("digits", task=TaskSettings("tabular", options=options)))]
-    fake.entries[1] = msgspec.structs.replace(fake.entries[1], digest=digest_of(content))
-    fake.bytes[digest_of(content)] = content
+    fake.entries[1] = msgspec.structs.replace(fake.entries[1], digest=compute_digest(content))
+    fake.bytes[compute_digest(content)] = content
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("days\n1\n2\n")
     result = await _ask(folder, fake, "predict", 1, new, "--out", out)
@@ -330,7 +330,7 @@ async def test_a_rollback_that_is_not_committed_is_none(
     folder: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not even if one to the same version was committed before."""
-    monkeypatch.setattr("appliance.cli.model.COMMITTED_WITHIN_S", 0.3)
+    monkeypatch.setattr("appliance.cli.model.COMMIT_TIMEOUT_S", 0.3)
     fake._roll_back(1)
     monkeypatch.setattr(fake, "_roll_back", lambda version: None)
     result = await _ask(folder, fake, "rollback", 1)

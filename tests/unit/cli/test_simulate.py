@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner, Result
 
-from appliance.aggregation.serialization import network_in, parse_model
+from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.cli.main import main
 from appliance.common.settings import Aggregation, Data, TaskSettings, Training
 from appliance.common.study import Study
@@ -39,7 +39,7 @@ def banks(tmp_path: Path) -> list[Data]:
 
 def test_sites_learn_together_from_what_they_know_of_their_columns(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
-    pooled = parse_model(simulation.first, network_in(simulation.first))["0.pooled"]
+    pooled = parse_model(simulation.initial_model, read_network_layout(simulation.initial_model))["0.pooled"]
     assert pooled[0, 0] == 936, "about 80 % of the rows"
     assert pooled[2:, 0] == pytest.approx([60, 26.5], rel=0.05), "mean and spread over all banks, not within one"
     curve = list(simulation.run(6, Aggregation()))
@@ -54,7 +54,7 @@ def test_for_comparison_each_site_alone_and_all_rows_in_one_place(banks: list[Da
     everything = tmp_path / "all.csv"
     tables = [bank.path.read_text().splitlines() for bank in banks if bank.path]
     everything.write_text("\n".join([tables[0][0], *(row for table in tables for row in table[1:])]))
-    alone, pooled = simulation.alone(6), simulation.pooled(Data("table", everything), 6)
+    alone, pooled = simulation.train_local_only(6), simulation.train_centralized(Data("table", everything), 6)
     assert len(alone) == 3
     assert pooled.accuracy > 0.9 > min(each.accuracy for each in alone)
 

@@ -19,15 +19,15 @@ from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import Config, load
 from appliance.config.study_file import render_study
-from appliance.pki.authority import Authority, certificate_pem, new_key
-from appliance.storage.files import lock_folder
+from appliance.pki.authority import Authority, certificate_pem, generate_key
+from appliance.storage.files import lock_directory
 from tests.ports import free_ports
 
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The configuration of a node of three that was never started. What ``run`` changes in its process is undone."""
-    monkeypatch.setattr(log_setup, "set_up", lambda *_: None)
+    monkeypatch.setattr(log_setup, "configure_logging", lambda *_: None)
     before = {number: signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)}
     yield create_cluster(tmp_path / "cluster", ClusterPlan(nodes=3, base_port=free_ports(30)))[0]
     for number, handler in before.items():
@@ -113,7 +113,7 @@ def test_operator_port_in_use(file: Path, config: Config) -> None:
 
 
 def test_state_folder_in_use(file: Path, config: Config) -> None:
-    handle = lock_folder(config.state)
+    handle = lock_directory(config.state)
     try:
         assert refusal(file) == (
             f"{config.state} is used by another process; stop it, or give this node a folder of its own"
@@ -132,7 +132,7 @@ def test_missing_certificate(file: Path, config: Config) -> None:
 def test_certificate_of_another_clusters_authority(file: Path, config: Config, tmp_path: Path) -> None:
     certificate = config.identity.certificate
     stranger = Authority.create("another")
-    certificate.write_bytes(certificate_pem(stranger.issue("node0", new_key().public_key())))
+    certificate.write_bytes(certificate_pem(stranger.issue("node0", generate_key().public_key())))
     assert "does not belong to the certificate" in refusal(file)
     other = create_cluster(tmp_path / "another", ClusterPlan(nodes=1))[0].parent
     shutil.copy(other / "tls" / "node.pem", certificate)

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
-from appliance.common.ids import digest_of, short
+from appliance.common.ids import compute_digest, short_digest
 from appliance.common.settings import ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.common.study import Study
 from appliance.config import template
@@ -18,7 +18,7 @@ from appliance.config.config import load
 from appliance.config.study_file import render_study
 from appliance.operator.views import StudyDetails
 from appliance.protocol.requests import SetApproval, SetStudyState
-from appliance.trainer.approvals import FOLDER, Approvals
+from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from appliance.trainer.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.operator.entries import LOANS, details
@@ -123,20 +123,20 @@ async def test_nothing_that_another_site_wrote_steers_the_terminal(folder: Path,
 
 async def test_what_this_site_lacks_is_named_and_what_it_may_do(folder: Path, fake: FakeNode) -> None:
     (folder.parents[1] / "ours.py").write_text("raise AssertionError('to look at a study runs none of its code')")
-    task = TaskSettings("ours:make", "digits", code=digest_of(b"other code"), packages={"torch": "1.0"})
+    task = TaskSettings("ours:make", "digits", code=compute_digest(b"other code"), packages={"torch": "1.0"})
     found = details(Study("ours", task=task, privacy=Privacy("sum")))
     sites = {**found.view.sites, "node0": found.view.sites["node2"]}
     fake.details = [msgspec.structs.replace(found, view=msgspec.structs.replace(found.view, sites=sites))]
     shown = "".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
     for line in (
         "data        digits, here digits",
-        f"task        ours:make, code {short(digest_of(b'other code'))}",
+        f"task        ours:make, code {short_digest(compute_digest(b'other code'))}",
         "rounds      until somebody stops it",
         "exchange    sum: only the sum of all updates is read, if the leader keeps to the rules",
         "test rows if this site misses a round, the others can tell about how many rows it has, also by class",
         f"lacks here  task.code: the study needs {task.code}, and the code of ours:make here is sha256:",
         "            task.packages: the study needs torch 1.0, and here it is 2.",
-        f"to take part  p2pfl-node study approve ours --digest {short(found.study.digest)}",
+        f"to take part  p2pfl-node study approve ours --digest {short_digest(found.study.digest)}",
     ):
         assert "".join(line.split()) in shown
 
@@ -172,8 +172,8 @@ async def test_whoever_starts_a_study_approves_it(folder: Path, fake: FakeNode, 
     (tmp_path / "start.safetensors").write_bytes(b"model")
     result = await _ask(folder, fake, "study", "start", file)
     assert result.stdout == "the study loans2 is started: trains: round 13\n"
-    assert fake.started == [(study, digest_of(b"model"))]
-    assert fake.bytes == {digest_of(b"model"): b"model"}
+    assert fake.started == [(study, compute_digest(b"model"))]
+    assert fake.bytes == {compute_digest(b"model"): b"model"}
     assert _is_approved(folder, study)
     fake.refusal = "there is a study loans2 already, started at node0"
     assert _sentence(await _ask(folder, fake, "study", "start", file)) == fake.refusal
@@ -202,16 +202,18 @@ async def test_to_approve_and_to_refuse_is_written_here_and_told_the_cluster(fol
 
 async def test_an_approval_is_for_what_was_shown(folder: Path, fake: FakeNode) -> None:
     sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans", "--digest", "0123456789ab"))
-    assert sentence == f"the study loans is now {short(LOANS.digest)}, and not 0123456789ab: look at it again"
+    assert sentence == f"the study loans is now {short_digest(LOANS.digest)}, and not 0123456789ab: look at it again"
     assert not _is_approved(folder, LOANS)
-    assert (await _ask(folder, fake, "study", "approve", "loans", "--digest", short(LOANS.digest))).exit_code == 0
+    assert (
+        await _ask(folder, fake, "study", "approve", "loans", "--digest", short_digest(LOANS.digest))
+    ).exit_code == 0
     assert _is_approved(folder, LOANS)
 
 
 async def test_an_approval_that_can_not_be_written_is_not_told_either(folder: Path, fake: FakeNode) -> None:
-    (folder / FOLDER).write_text("a file in its place")
+    (folder / APPROVALS_DIR).write_text("a file in its place")
     sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans"))
-    assert sentence == f"{folder / FOLDER} can't be changed: File exists"
+    assert sentence == f"{folder / APPROVALS_DIR} can't be changed: File exists"
     assert fake.asked == []
 
 

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from appliance.aggregation.counts import Counts
-from appliance.common.metrics import MEANS, TOLD, measured, told
+from appliance.common.metrics import REGRESSION_MEANS, REGRESSION_METRICS, derive_display_metrics, display_metric_names
 from appliance.common.settings import Rounds
-from appliance.common.study import FirstModel, Study, problem_of, problem_with_first
+from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 
 ROWS = np.random.default_rng(0)
 
@@ -17,7 +17,7 @@ def counts(label: np.ndarray, said: np.ndarray, mean: float, spread: float) -> C
     """Return one site's counts; all sites know the same mean and spread."""
     label, error = (label - mean) / spread, (label - said) / spread
     rows = np.abs(error), error**2, np.abs(error) < 1, label, label**2, np.full(len(label), math.log(spread))
-    means = {name: float(each.mean()) for name, each in zip(MEANS, rows, strict=True)}
+    means = {name: float(each.mean()) for name, each in zip(REGRESSION_MEANS, rows, strict=True)}
     return Counts.of(len(label), 0, 1.0).with_own(means)
 
 
@@ -48,18 +48,20 @@ def test_equal_labels_have_no_variance_to_explain() -> None:
 
 def test_whatever_a_site_claims_the_result_is_a_number() -> None:
     for large in (1e15, -1e15):
-        assert all(map(math.isfinite, measured(dict.fromkeys(MEANS, large)).values()))
+        assert all(map(math.isfinite, derive_display_metrics(dict.fromkeys(REGRESSION_MEANS, large)).values()))
 
 
 def test_the_metrics_of_other_tasks_stay_as_they_are() -> None:
-    assert measured({"RMSE": 3.0, "label in spreads": 1.0}) == {"RMSE": 3.0, "label in spreads": 1.0}
-    assert told(["error in euros"]) == ("error in euros",)
+    assert derive_display_metrics({"RMSE": 3.0, "label in spreads": 1.0}) == {"RMSE": 3.0, "label in spreads": 1.0}
+    assert display_metric_names(["error in euros"]) == ("error in euros",)
 
 
-@pytest.mark.parametrize("name", TOLD)
+@pytest.mark.parametrize("name", REGRESSION_METRICS)
 def test_a_study_may_watch_each(name: str) -> None:
     study = Study("costs", rounds=Rounds(watch=name))
-    assert not problem_of(study)
-    assert not problem_with_first(study, FirstModel("sha256:" + 64 * "0", metrics=MEANS))
-    assert study.rounds.measure.better == TOLD[name]
-    assert Rounds(watch=name, better="lower").measure.better == "lower", "a task of one's own may call anything so"
+    assert not find_study_error(study)
+    assert not find_initial_model_error(study, InitialModel("sha256:" + 64 * "0", metrics=REGRESSION_MEANS))
+    assert study.rounds.monitored_metric.better == REGRESSION_METRICS[name]
+    assert Rounds(watch=name, better="lower").monitored_metric.better == "lower", (
+        "a task of one's own may call anything so"
+    )

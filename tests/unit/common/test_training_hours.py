@@ -2,14 +2,14 @@
 
 import pytest
 
-from appliance.common.training_hours import DAY, DAYS, WEEK, Hours, in_words
+from appliance.common.training_hours import DAYS, MINUTES_PER_DAY, MINUTES_PER_WEEK, Hours, format_start_time
 
 
 def at(text: str) -> int:
     """Return the minute of the week that a text such as "Sat 22:00" names."""
     day, time = text.split()
     hours, minutes = map(int, time.split(":"))
-    return DAYS.index(day) * DAY + 60 * hours + minutes
+    return DAYS.index(day) * MINUTES_PER_DAY + 60 * hours + minutes
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_a_window(window: str, inside: list[str], outside: list[str]) -> None:
 
 
 def test_no_window_is_always_and_several_are_each_of_them() -> None:
-    assert all(Hours(()).is_open(minute) for minute in range(WEEK))
+    assert all(Hours(()).is_open(minute) for minute in range(MINUTES_PER_WEEK))
     hours = Hours(("22:00-06:00", "Sat-Sun 00:00-24:00"))
     assert [hours.is_open(at(text)) for text in ("Fri 12:00", "Sat 12:00", "Mon 05:00", "Mon 06:00")] == [
         *(False, True, True, False),
@@ -41,18 +41,18 @@ def test_no_window_is_always_and_several_are_each_of_them() -> None:
 
 def test_when_it_opens_is_the_first_minute_that_is_open() -> None:
     hours = Hours(("Mon-Fri 22:15-06:00", "Sun 09:00-10:00"))
-    for minute in range(0, WEEK, 7):
+    for minute in range(0, MINUTES_PER_WEEK, 7):
         if not hours.is_open(minute):
             wait = hours.opens_in(minute)
-            assert hours.is_open((minute + wait) % WEEK)
-            assert not any(hours.is_open((minute + step) % WEEK) for step in range(wait))
+            assert hours.is_open((minute + wait) % MINUTES_PER_WEEK)
+            assert not any(hours.is_open((minute + step) % MINUTES_PER_WEEK) for step in range(wait))
 
 
 def test_the_next_window_in_words() -> None:
-    assert in_words(at("Mon 12:00"), 600) == "22:00"
-    assert in_words(at("Sun 23:00"), 90) == "00:30"
-    assert in_words(at("Mon 12:00"), DAY) == "Tue 12:00"
-    assert in_words(at("Sat 12:00"), 3 * DAY) == "Tue 12:00"
+    assert format_start_time(at("Mon 12:00"), 600) == "22:00"
+    assert format_start_time(at("Sun 23:00"), 90) == "00:30"
+    assert format_start_time(at("Mon 12:00"), MINUTES_PER_DAY) == "Tue 12:00"
+    assert format_start_time(at("Sat 12:00"), 3 * MINUTES_PER_DAY) == "Tue 12:00"
 
 
 @pytest.mark.parametrize(

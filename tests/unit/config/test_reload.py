@@ -6,7 +6,7 @@ import msgspec
 
 from appliance.common.settings import Machine
 from appliance.config.config import Config, load
-from appliance.config.reload import LIVE, reloaded
+from appliance.config.reload import RELOADABLE_KEYS, merge_reloadable
 from tests.unit.config.test_config import WHOLE
 
 
@@ -18,8 +18,8 @@ def _config(folder: Path, more: str = "", whole: str = WHOLE) -> Config:
 
 def test_the_same_file_changes_nothing(tmp_path: Path) -> None:
     config = _config(tmp_path)
-    found = reloaded(config, _config(tmp_path))
-    assert (found.config, found.applied, found.at_restart) == (config, [], [])
+    found = merge_reloadable(config, _config(tmp_path))
+    assert (found.config, found.applied, found.needs_restart) == (config, [], [])
 
 
 def test_live_keys_apply_and_the_others_wait(tmp_path: Path) -> None:
@@ -36,17 +36,17 @@ period_s = 100.0
 [studies]
 accept = "all"
 """
-    found = reloaded(old, _config(tmp_path, more, WHOLE.replace("10.0.0.1", "10.0.0.9")))
+    found = merge_reloadable(old, _config(tmp_path, more, WHOLE.replace("10.0.0.1", "10.0.0.9")))
     assert found.applied == ["trainer.hours: none -> 22:00-06:00, Sat 00:00-24:00", "logging.level: info -> debug"]
     waiting = ["consensus.period_s", "studies.accept", "data", "trainer.threads"]
-    assert found.at_restart == ["cluster.members", *waiting]
+    assert found.needs_restart == ["cluster.members", *waiting]
     assert found.config.trainer == Machine(hours=("22:00-06:00", "Sat 00:00-24:00"))
     assert (found.config.cluster, found.config.consensus) == (old.cluster, old.consensus)
     # What waits is named at each reload, until the node starts again.
-    assert reloaded(found.config, _config(tmp_path, more)).at_restart == waiting
+    assert merge_reloadable(found.config, _config(tmp_path, more)).needs_restart == waiting
 
 
 def test_every_live_key_is_one(tmp_path: Path) -> None:
     config = _config(tmp_path)
-    for section, keys in LIVE.items():
+    for section, keys in RELOADABLE_KEYS.items():
         assert keys <= {field.name for field in msgspec.structs.fields(getattr(config, section))}

@@ -10,8 +10,14 @@ from hypothesis import strategies as some
 
 from appliance.common.errors import ConfigurationError
 from appliance.common.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
-from appliance.common.study import FirstModel, Study, problem_of, problem_with_first
-from appliance.config.study_file import load_study, load_with_notice, parse_study, read_initial, render_study
+from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
+from appliance.config.study_file import (
+    load_study,
+    load_study_with_warning,
+    parse_study,
+    read_initial_model,
+    render_study,
+)
 
 OPTIONS = "task.options: must hold texts, numbers, true, false, and lists and tables of them, 8 in one another at most"
 
@@ -149,8 +155,8 @@ def test_a_mistake_is_one_sentence(text: str, problem: str) -> None:
     ],
 )
 def test_a_small_cluster_can_not_do_every_study(study: Study, problem: str) -> None:
-    assert problem_of(study, members=3) == problem
-    assert problem_of(study) == ""
+    assert find_study_error(study, members=3) == problem
+    assert find_study_error(study) == ""
 
 
 SEALED = """privacy.exchange is missing, so it is sealed: each leader reads every site's update. """
@@ -175,7 +181,7 @@ def test_who_does_not_choose_an_exchange_is_told_what_that_means(
 ) -> None:
     file = tmp_path / "s.toml"
     file.write_text(f'name = "s"\n{text}', encoding="utf-8-sig")
-    study, said = load_with_notice(file, members)
+    study, said = load_study_with_warning(file, members)
     assert said == notice
     assert study == load_study(file)
 
@@ -190,9 +196,11 @@ def test_a_study_without_an_exchange_is_the_sealed_one_for_ever() -> None:
 
 def test_a_model_that_knows_nothing_of_its_columns_can_not_be_judged() -> None:
     only_judges = Study("s", initial="m", rounds=Rounds(last=0))
-    assert problem_with_first(only_judges, FirstModel("", columns=2)).startswith("initial: nobody has trained this")
-    assert problem_with_first(only_judges, FirstModel("")) == ""
-    assert problem_with_first(Study("s", initial="m"), FirstModel("", columns=2)) == ""
+    assert find_initial_model_error(only_judges, InitialModel("", columns=2)).startswith(
+        "initial: nobody has trained this"
+    )
+    assert find_initial_model_error(only_judges, InitialModel("")) == ""
+    assert find_initial_model_error(Study("s", initial="m"), InitialModel("", columns=2)) == ""
 
 
 @pytest.mark.parametrize(
@@ -203,10 +211,18 @@ def test_a_round_never_needs_fewer_updates_than_the_strategy(strategy: StrategyN
 
 
 def test_server_optimizers_have_defaults_and_take_their_keys() -> None:
-    assert _aggregation('strategy = "fedavgm"\nmomentum = 0\nserver_learning_rate = 0.5').server_step == 0.5
+    assert (
+        _aggregation('strategy = "fedavgm"\nmomentum = 0\nserver_learning_rate = 0.5').effective_server_learning_rate
+        == 0.5
+    )
     adam = _aggregation('strategy = "fedadam"')
-    assert (adam.server_step, adam.momentum, adam.second_momentum, adam.tau) == (0.01, 0.9, 0.99, 1e-3)
-    assert _aggregation('strategy = "fedyogi"\nsecond_momentum = 0.999\ntau = 0.01\nmomentum = 0.8').unused == ()
+    assert (adam.effective_server_learning_rate, adam.momentum, adam.second_momentum, adam.tau) == (
+        0.01,
+        0.9,
+        0.99,
+        1e-3,
+    )
+    assert _aggregation('strategy = "fedyogi"\nsecond_momentum = 0.999\ntau = 0.01\nmomentum = 0.8').unused_keys == ()
 
 
 def test_a_file_that_can_not_be_read_is_named(tmp_path: Path) -> None:
@@ -241,11 +257,11 @@ def test_the_options_of_a_table_are_checked_at_once(tmp_path: Path, options: str
 
 def test_the_model_to_begin_with_lies_beside_the_file_or_in_another_study(tmp_path: Path) -> None:
     (tmp_path / "model").write_bytes(b"weights")
-    assert read_initial(Study("s", initial="model"), tmp_path) == b"weights"
-    assert read_initial(Study("s", initial="study:other"), tmp_path) is None
-    assert read_initial(Study("s"), tmp_path) is None
+    assert read_initial_model(Study("s", initial="model"), tmp_path) == b"weights"
+    assert read_initial_model(Study("s", initial="study:other"), tmp_path) is None
+    assert read_initial_model(Study("s"), tmp_path) is None
     with pytest.raises(ConfigurationError, match=f"^initial: {tmp_path / 'none'} can't be read"):
-        read_initial(Study("s", initial="none"), tmp_path)
+        read_initial_model(Study("s", initial="none"), tmp_path)
 
 
 TEXTS = some.text(some.characters(codec="utf-8"), max_size=20)

@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.clock import system_clock
-from appliance.common.ids import LAST_TERM, NodeName, Term
+from appliance.common.ids import MAX_TERM, NodeName, Term
 from appliance.common.settings import Cluster, Consensus, Member
-from appliance.consensus.driver import COMPACT_AFTER, ConsensusDriver
-from appliance.consensus.interfaces import Signatures
+from appliance.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES, ConsensusDriver
+from appliance.consensus.interfaces import Signer
 from appliance.raft.fault_detection import Equivocation
 from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.membership import Membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -26,7 +26,7 @@ from appliance.raft.messages import (
     Vote,
     encode,
 )
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import CertifiedEntries, Role
 from tests.ports import free_ports
 from tests.simulation.raft.keys import VirtualKeys
@@ -54,25 +54,25 @@ async def until(condition: Callable[[], bool], bound: float = 20.0) -> None:
 class BareKeys(VirtualKeys):
     """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signatures``."""
 
-    unsure = False
+    needs_certificates = False
 
     @property
     def certificates(self) -> list[bytes]:
         return []
 
-    def learn(self, certificate: bytes) -> None:
+    def add_certificate(self, certificate: bytes) -> None:
         raise AssertionError("nobody here has a certificate to show")
 
 
 def claims_to_lead(liar: NodeName, voters: Membership, sign: Callable[[bytes], bytes]) -> list[bytes]:
     """Return all that could make a node the leader of the last term, if it were believed. Only the liar has signed."""
-    claim = Vote("vote", voters.key, BEGINNING, LAST_TERM, liar)
-    votes = QuorumCertificate(claim, dict.fromkeys(voters.voters, sign(content_of(claim))))
+    claim = Vote("vote", voters.key, GENESIS, MAX_TERM, liar)
+    votes = QuorumCertificate(claim, dict.fromkeys(voters.voters, sign(encode_vote(claim))))
     messages: list[RaftMessage] = [
-        TimeoutNow(LAST_TERM, liar),
-        RequestVote(LAST_TERM, False, LAST_TERM, LAST_TERM, voters.key, BEGINNING, None, votes),
+        TimeoutNow(MAX_TERM, liar),
+        RequestVote(MAX_TERM, False, MAX_TERM, MAX_TERM, voters.key, GENESIS, None, votes),
         votes,
-        AppendEntries(LAST_TERM, BEGINNING, voters.key),
+        AppendEntries(MAX_TERM, GENESIS, voters.key),
     ]
     return [encode(message) for message in messages]
 
@@ -86,10 +86,10 @@ class Node:
         name: NodeName,
         folder: Path,
         others: "dict[NodeName, Node] | None" = None,
-        compact_after: int = COMPACT_AFTER,
+        compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         *,
         joins: bool = False,
-        signatures: Signatures | None = None,
+        signatures: Signer | None = None,
     ) -> None:
         self.name = name
         self.data: list[bytes] = []
@@ -104,15 +104,15 @@ class Node:
         self._others = {} if others is None else others
         self.lanes = PlainLanes(name, cluster.members)
         self.driver = ConsensusDriver(
-            me=name,
+            node=name,
             cluster=cluster,
             settings=PATIENT,
-            folder=folder / name,
+            directory=folder / name,
             random=random.Random(),  # consensus tells two starts of a node apart by it
             clock=system_clock,
-            application=self,
-            lanes=self.lanes,
-            signatures=signatures or BareKeys(name),
+            state_machine=self,
+            transport=self.lanes,
+            signer=signatures or BareKeys(name),
             compact_after=compact_after,
             joins=joins,
         )
@@ -127,22 +127,22 @@ class Node:
         finally:
             await self.lanes.__aexit__()
 
-    def on_role(self, role: Role, term: Term, leader: NodeName | None) -> None:
+    def on_role_change(self, role: Role, term: Term, leader: NodeName | None) -> None:
         self.roles.append((role, term, leader))
 
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
         self.data += [entry.data for entry in entries if entry.kind == "data"]
 
-    def on_shown(self, stretch: CertifiedEntries, roll: VoterHistory) -> None:
-        self.shown.append((stretch, roll))
+    def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:
+        self.shown.append((certified, voter_history))
 
-    def on_contradiction(self, found: Equivocation) -> None:
-        raise AssertionError(found)
+    def on_equivocation(self, equivocation: Equivocation) -> None:
+        raise AssertionError(equivocation)
 
-    def on_members(self, members: Mapping[NodeName, Member]) -> None:
+    def on_members_change(self, members: Mapping[NodeName, Member]) -> None:
         self.members = frozenset(members)
 
-    def accepts(self, data: bytes) -> bool:
+    def is_well_formed(self, data: bytes) -> bool:
         return data not in self.refused
 
     def validate(self, proposal):
@@ -159,17 +159,17 @@ class Node:
         """The mesh of these tests: a call; who is stopped meanwhile does not answer."""
         for node in self._others.keys() & set(nodes):
             if (content := self._others[node].driver.snapshot()) is not None:
-                self.driver.install(node, content)
+                self.driver.install_snapshot(node, content)
 
     @property
     def settled(self) -> bool:
-        return self.driver.status().settled
+        return self.driver.status().is_established_leader
 
 
 class Loopback:
     """Nodes that can be started and stopped one by one; an async context manager that stops what is left."""
 
-    def __init__(self, size: int, folder: Path, compact_after: int = COMPACT_AFTER) -> None:
+    def __init__(self, size: int, folder: Path, compact_after: int = SNAPSHOT_INTERVAL_ENTRIES) -> None:
         self.cluster = free_cluster(size)
         self.folder = folder
         self.compact_after = compact_after

@@ -13,8 +13,8 @@ import pytest
 
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.ids import NodeName
-from appliance.consensus.peers import PAUSES_UP, PING_AFTER
-from appliance.raft.hash_chain import BEGINNING
+from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.messages import AppendEntries, Entry, encode
 from appliance.raft.ready import Role
 from appliance.storage.wal import ConsensusLog
@@ -50,7 +50,7 @@ async def test_a_lost_leader_is_replaced_and_comes_back_with_all_entries(tmp_pat
         print(f"new leader after {time.monotonic() - start:.2f} s")
         third = ({*cluster.nodes} - {first, second}).pop()
         await until(lambda: cluster.nodes[third].driver.status().leader == second)
-        assert time.monotonic() - start > PAUSES_UP * PING_AFTER[0] or all(
+        assert time.monotonic() - start > LIVENESS_INTERVALS * PING_INTERVAL_RANGE_S[0] or all(
             first not in cluster.nodes[node].driver.live_peers() for node in (second, third)
         )
         await cluster.nodes[second].driver.propose(b"two")
@@ -107,10 +107,10 @@ async def test_an_entry_waits_until_a_majority_has_what_it_needs(tmp_path: Path)
 async def test_a_member_that_sends_nonsense_is_named_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with Loopback(3, tmp_path) as cluster:
         await cluster.leader()
-        nonsense = AppendEntries(1, BEGINNING, b"", (Entry(5, 1, "data", b""),))
+        nonsense = AppendEntries(1, GENESIS, b"", (Entry(5, 1, "data", b""),))
         for _ in range(3):
             cluster.nodes["node2"].lanes.send("node0", encode(nonsense))
-        await until(lambda: cluster.nodes["node0"].driver.refused["node2"] == 3)
+        await until(lambda: cluster.nodes["node0"].driver.rejected_counts["node2"] == 3)
         assert caplog.messages == [
             "consensus refuses a message of node2: entries that don't follow one another; "
             "this node can't tell whether that one runs another version, is damaged, or lies: "
@@ -137,7 +137,7 @@ async def test_a_lone_node_leads_and_does_not_resign(tmp_path: Path) -> None:
         node = cluster.nodes[await cluster.leader()]
         assert await node.driver.propose(b"x") == (3, 1)
         assert not await node.driver.resign()
-        assert not await node.driver.transfer()
+        assert not await node.driver.transfer_leadership()
         assert node.data == [b"x"]
     async with Loopback(1, tmp_path) as cluster:
         await until(lambda: cluster.nodes["node0"].data == [b"x"])
@@ -186,7 +186,7 @@ async def test_a_leader_with_a_slow_disk_stays_the_leader(tmp_path: Path, monkey
         term, real = leader.driver.status().term, ConsensusLog.save
 
         def slow(log: ConsensusLog, *arguments: object) -> None:
-            if log is leader.driver._log:
+            if log is leader.driver._wal:
                 time.sleep(1.2)
             real(log, *arguments)  # type: ignore[arg-type]
 

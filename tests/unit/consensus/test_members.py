@@ -8,8 +8,8 @@ import pytest
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Cluster, Member
-from appliance.consensus.addresses import members_of, membership_of
-from appliance.consensus.peers import FAREWELL_S, PeerAddresses
+from appliance.consensus.addresses import initial_membership, resolve_members
+from appliance.consensus.peers import REMOVAL_GRACE_S, PeerAddresses
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry
 from appliance.storage.wal import ConsensusLog
@@ -36,15 +36,15 @@ async def test_a_node_joins_catches_up_by_snapshot_and_leaves(tmp_path: Path) ->
         # It is configured with the others' places, they are not configured with its: consensus tells them.
         joined = await cluster.join("node3", member)
         assert "node3" not in joined.driver.status().membership.names
-        await leader.driver.add("node3", member)
+        await leader.driver.add_member("node3", member)
         await until(lambda: "node3" in leader.driver.status().membership.voters)
         await until(lambda: joined.data == leader.data)
         assert joined.restored >= 1
         await until(lambda: all("node3" in node.members for node in cluster.nodes.values()))
         with pytest.raises(OperatorError, match="a member of the cluster already"):
-            await leader.driver.add("node3", member)
+            await leader.driver.add_member("node3", member)
         await until(lambda: leader.driver.status().commit_index == leader.driver.status().last_index)
-        await leader.driver.remove("node3")
+        await leader.driver.remove_member("node3")
         await until(lambda: "node3" not in joined.members)
         await fill(leader, 1)
 
@@ -60,8 +60,8 @@ async def test_a_node_far_behind_gets_a_snapshot_and_a_restart_begins_with_it(tm
         assert again.restored >= 1
         await cluster.stop(behind)
         with ConsensusLog(tmp_path / behind) as log:
-            assert log.kept.snapshot is not None
-            assert len(log.kept.entries) <= 60
+            assert log.recovered.snapshot is not None
+            assert len(log.recovered.entries) <= 60
         once_more = await cluster.start(behind)
         await until(lambda: once_more.data == leader.data)
 
@@ -80,26 +80,26 @@ async def test_a_leader_without_a_majority_commits_nothing(tmp_path: Path) -> No
 
 def test_places_come_back_and_the_own_configuration_counts_more() -> None:
     cluster = Cluster(name="c", members={"a": Member(host="::1", mesh_port=1, consensus_port=2)})
-    membership = membership_of(cluster).with_learner("b", Member(host="b.example", mesh_port=3).place)
-    assert members_of(membership, cluster) == {
+    membership = initial_membership(cluster).with_learner("b", Member(host="b.example", mesh_port=3).address)
+    assert resolve_members(membership, cluster) == {
         "a": cluster.members["a"],
         "b": Member(host="b.example", mesh_port=3, consensus_port=7001),
     }
     moved = Cluster(name="c", members={"a": Member(host="10.0.0.1")})
-    assert members_of(membership, moved)["a"].host == "10.0.0.1"
+    assert resolve_members(membership, moved)["a"].host == "10.0.0.1"
     for bad in ("", "host", "host 1", "host x 2", "host 0 2", " 1 2", "h 1 2 3"):
         with pytest.raises(RemoteError, match="address that is not valid"):
-            members_of(membership_of(cluster).with_learner("z", bad), cluster)
+            resolve_members(initial_membership(cluster).with_learner("z", bad), cluster)
 
 
 def test_all_nodes_refuse_the_same_addresses(tmp_path: Path) -> None:
     """Else a leader that lies could have an entry committed that some nodes never take."""
     cluster = free_cluster(3)
-    wrong = Membership({**membership_of(cluster).voters, "node2": "nowhere"}, {}, True)
+    wrong = Membership({**initial_membership(cluster).voters, "node2": "nowhere"}, {}, True)
     entry = Entry(1, 1, "members", encode_membership(wrong))
     # One that joined when there were two members was never told of the third one in its own file.
     fewer = Cluster(name="test", members={name: cluster.members[name] for name in ("node0", "node1")})
-    answers = [Node(each, "node0", tmp_path).driver._accepts(entry) for each in (cluster, fewer)]
+    answers = [Node(each, "node0", tmp_path).driver._is_well_formed(entry) for each in (cluster, fewer)]
     assert answers == [False, False]
 
 
@@ -110,16 +110,16 @@ async def test_two_nodes_hand_over_and_either_can_be_left_alone(tmp_path: Path) 
         assert await first.driver.resign()
         await until(lambda: second.settled)
         # The leader leaves: whoever stays alone leads, and has nobody to resign to.
-        await second.driver.remove(second.name)
+        await second.driver.remove_member(second.name)
         await until(lambda: first.settled and second.name not in first.driver.status().membership.names)
         await until(lambda: second.driver.status().membership.names == {first.name})
         assert not second.settled
         assert not await first.driver.resign()
         await fill(first, 3)
         with pytest.raises(OperatorError, match="the last node that votes"):
-            await first.driver.remove(first.name)
+            await first.driver.remove_member(first.name)
         # And comes back, as it is, with its log.
-        await first.driver.add(second.name, cluster.cluster.members[second.name])
+        await first.driver.add_member(second.name, cluster.cluster.members[second.name])
         await until(lambda: set(second.driver.status().membership.voters) == {first.name, second.name})
         await until(lambda: second.data == first.data)
 
@@ -136,7 +136,7 @@ async def test_a_removed_node_learns_of_it_though_the_news_was_lost(
         monkeypatch.setattr(
             PlainLanes, "send", lambda self, peer, content: None if peer == removed.name else send(self, peer, content)
         )
-        await leader.driver.remove(removed.name)
+        await leader.driver.remove_member(removed.name)
         await until(lambda: removed.name not in leader.driver.status().membership.names)
         monkeypatch.undo()
         await until(lambda: removed.name not in removed.driver.status().membership.names)
@@ -148,12 +148,12 @@ def test_a_node_that_left_is_heard_for_a_while() -> None:
     partners, now = PeerAddresses(), Monotonic(0.0)
     partners.set_members({"a": a, "b": b}, now)
     partners.set_members({"a": a}, now)
-    assert (partners.expire(now), partners.places) == (False, {"a": a, "b": b})
+    assert (partners.expire(now), partners.addresses) == (False, {"a": a, "b": b})
     partners.set_members({"a": a}, Monotonic(1.0))
-    later = Monotonic(FAREWELL_S)
-    assert (partners.expire(later), partners.places, partners.expire(later)) == (True, {"a": a}, False)
+    later = Monotonic(REMOVAL_GRACE_S)
+    assert (partners.expire(later), partners.addresses, partners.expire(later)) == (True, {"a": a}, False)
     partners.set_members({"a": a, "b": a}, later)
-    assert partners.places == {"a": a, "b": a}, "it came back, elsewhere"
+    assert partners.addresses == {"a": a, "b": a}, "it came back, elsewhere"
 
 
 async def test_a_follower_that_is_removed_from_two_learns_of_it(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ async def test_a_follower_that_is_removed_from_two_learns_of_it(tmp_path: Path) 
         leader = cluster.nodes[await cluster.leader()]
         other = next(node for node in cluster.nodes.values() if node is not leader)
         await fill(leader, 1)  # so the first members are committed, which a leader writes down
-        await leader.driver.remove(other.name)
+        await leader.driver.remove_member(other.name)
         await until(lambda: leader.members == {leader.name})
         await until(lambda: other.driver.status().membership.names == {leader.name})
         await fill(leader, 3)

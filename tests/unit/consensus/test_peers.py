@@ -1,7 +1,7 @@
 """Which peers count as up."""
 
 from appliance.common.ids import Monotonic
-from appliance.consensus.peers import PAUSES_UP, PING_AFTER, Liveness
+from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S, Liveness
 
 T0 = Monotonic(100.0)
 
@@ -9,14 +9,14 @@ T0 = Monotonic(100.0)
 def test_a_peer_is_doubted_if_it_was_silent_until_it_speaks_again() -> None:
     liveness = Liveness(["node1", "node2"], T0)
     for peer in ("node1", "node2"):
-        liveness.heard(peer, T0)
+        liveness.on_received(peer, T0)
     now = Monotonic(T0 + 0.2)
-    liveness.doubt("node1", 0.25, now)
-    assert liveness.live(now) == {"node1", "node2"}, "it may only be late"
+    liveness.suspect("node1", 0.25, now)
+    assert liveness.live_peers(now) == {"node1", "node2"}, "it may only be late"
     for _ in range(2):
-        liveness.doubt("node1", 0.0, now)
-        liveness.doubt("a stranger", 0.0, now)
-        assert liveness.live(now) == {"node2"}
-    liveness.heard("node1", now)
-    assert liveness.live(now) == {"node1", "node2"}
-    assert not liveness.live(Monotonic(now + PAUSES_UP * PING_AFTER[0] + 0.1))
+        liveness.suspect("node1", 0.0, now)
+        liveness.suspect("a stranger", 0.0, now)
+        assert liveness.live_peers(now) == {"node2"}
+    liveness.on_received("node1", now)
+    assert liveness.live_peers(now) == {"node1", "node2"}
+    assert not liveness.live_peers(Monotonic(now + LIVENESS_INTERVALS * PING_INTERVAL_RANGE_S[0] + 0.1))

@@ -20,10 +20,10 @@ def test_the_first_entry_of_a_term_is_no_data(written: str) -> None:
     """Version 0.1 called it ``no-op``."""
     applied: list[Entry] = []
     engine: Any = RaftosEngine.__new__(RaftosEngine)
-    engine._observe = lambda: None
+    engine._report_role_change = lambda: None
     engine._turns = Counter()
     engine._node = SimpleNamespace(state=SimpleNamespace(log=_Log({1: {"term": 1}})))
-    engine._application = SimpleNamespace(on_committed=applied.extend)
+    engine._state_machine = SimpleNamespace(on_committed=applied.extend)
     engine._apply({written: base64.b64encode(b"node0").decode()})
     assert [entry.kind != "data" for entry in applied] == [True]
     assert engine._turns == {"node0": 1}

@@ -10,11 +10,11 @@ import pytest
 from appliance.common.ids import NodeName, Term
 from appliance.raft.hard_state import HardState
 from appliance.raft.messages import (
-    NOTHING,
+    NULL_ENTRY_ID,
     AppendEntries,
     AppendEntriesReply,
-    End,
     Entry,
+    EntryId,
     Index,
     RequestVote,
     RequestVoteReply,
@@ -39,13 +39,13 @@ class Watched:
         self.index: Index = 0
         self.applied: Index = 0
         self.vote: tuple[Term, NodeName | None] = (0, None)
-        self.proven: End = NOTHING
+        self.proven: EntryId = NULL_ENTRY_ID
         self.too_early: list[str] = []
         self.sent = 0
-        self._save = node.driver._log.save
+        self._save = node.driver._wal.save
         self._send = node.lanes.send
         self._apply = node.on_committed
-        monkeypatch.setattr(node.driver._log, "save", self.save)
+        monkeypatch.setattr(node.driver._wal, "save", self.save)
         monkeypatch.setattr(node.lanes, "send", self.send)
         monkeypatch.setattr(node, "on_committed", self.apply)
 
@@ -60,7 +60,7 @@ class Watched:
         self._save(state, compaction, truncate_from, entries)
         if state is not None:
             self.vote = state.term, state.voted_for
-            self.proven = NOTHING if state.proof is None else state.proof.claim.mark.end
+            self.proven = NULL_ENTRY_ID if state.proof is None else state.proof.claim.mark.entry_id
         if truncate_from is not None:
             self.index = truncate_from - 1
         if entries:
@@ -80,7 +80,7 @@ class Watched:
             case SignedVote(claim) if claim.kind == "held":
                 holds = claim.mark.index <= self.index
             case SignedVote(claim):
-                holds = claim.mark.end <= self.proven
+                holds = claim.mark.entry_id <= self.proven
         if not holds:
             self.too_early.append(f"{self.node.name} sends {message}")
         self.sent += 1
@@ -104,7 +104,7 @@ async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, m
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
-            await leader.driver.transfer()
+            await leader.driver.transfer_leadership()
             await until(lambda leader=leader: not leader.settled)  # type: ignore[misc]
         await until(lambda: min(one.applied for one in watched) > 20)
         assert [each for one in watched for each in one.too_early] == []

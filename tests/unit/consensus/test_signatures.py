@@ -10,7 +10,7 @@ import pytest
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import NodeName
 from appliance.pki.authority import Authority
-from appliance.pki.consensus_signer import _MOST, ConsensusSigner
+from appliance.pki.consensus_signer import _MAX_CERTIFICATES_PER_NODE, ConsensusSigner
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore, revoke
 from tests.unit.consensus.loopback import Node, free_cluster, until
@@ -29,7 +29,7 @@ class Site:
         self._folder = folder
         self._name = name
         self._authority = authority
-        self.trust = TrustStore.of(authority)
+        self.trust = TrustStore.from_authority(authority)
         self.file = folder / f"{name}.certificates"
         self.renew()
         self.start(cluster)
@@ -46,7 +46,7 @@ class Site:
     def shows(self, other: "Site") -> None:
         """Show another node all certificates that this one knows."""
         for each in self.certificates.certificates:
-            other.certificates.learn(each)
+            other.certificates.add_certificate(each)
 
 
 @pytest.fixture
@@ -61,29 +61,29 @@ def b(tmp_path: Path) -> Site:
 
 def test_a_signature_counts_once_its_certificate_is_known(a: Site, b: Site) -> None:
     signature = a.certificates.sign(CONTENT)
-    assert a.certificates.has_signed("a", CONTENT, signature)
-    assert not b.certificates.has_signed("a", CONTENT, signature)
+    assert a.certificates.verify("a", CONTENT, signature)
+    assert not b.certificates.verify("a", CONTENT, signature)
     a.shows(b)
-    assert b.certificates.has_signed("a", CONTENT, signature)
-    assert not b.certificates.has_signed("b", CONTENT, signature), "another node's"
-    assert not b.certificates.has_signed("a", b"another claim", signature)
-    assert not b.certificates.has_signed("a", CONTENT, b"")
+    assert b.certificates.verify("a", CONTENT, signature)
+    assert not b.certificates.verify("b", CONTENT, signature), "another node's"
+    assert not b.certificates.verify("a", b"another claim", signature)
+    assert not b.certificates.verify("a", CONTENT, b"")
 
 
 def test_a_signature_counts_in_its_cluster_and_for_consensus_only(tmp_path: Path, a: Site) -> None:
     elsewhere = Site(tmp_path, "b", cluster="d")
     a.shows(elsewhere)
-    assert not elsewhere.certificates.has_signed("a", CONTENT, a.certificates.sign(CONTENT))
-    assert not a.certificates.has_signed("a", CONTENT, a.identity.sign(CONTENT)), "as a statement of a round"
+    assert not elsewhere.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
+    assert not a.certificates.verify("a", CONTENT, a.identity.sign(CONTENT)), "as a statement of a round"
 
 
 def test_a_certificate_of_another_authority_is_refused(tmp_path: Path, b: Site) -> None:
     stranger = Site(tmp_path, "a", authority=Authority.create("c"))
     with pytest.raises(RemoteError, match="that this cluster's authority did not issue to a node"):
         stranger.shows(b)
-    assert not b.certificates.has_signed("a", CONTENT, stranger.certificates.sign(CONTENT))
+    assert not b.certificates.verify("a", CONTENT, stranger.certificates.sign(CONTENT))
     with pytest.raises(RemoteError, match="can't be read"):
-        b.certificates.learn(b"\x30nonsense")
+        b.certificates.add_certificate(b"\x30nonsense")
     b.start()
     assert b.certificates.certificates == [b.identity.certificate_der]
 
@@ -93,27 +93,27 @@ def test_earlier_signatures_of_a_renewed_node_count(a: Site, b: Site) -> None:
     a.shows(b)
     a.renew()
     after = a.certificates.sign(CONTENT)
-    assert not b.certificates.has_signed("a", CONTENT, after)
+    assert not b.certificates.verify("a", CONTENT, after)
     a.shows(b)
     for each in (a, b):
-        assert all(each.certificates.has_signed("a", CONTENT, signature) for signature in (before, after))
+        assert all(each.certificates.verify("a", CONTENT, signature) for signature in (before, after))
 
 
 def test_of_a_node_that_is_renewed_again_and_again_the_newest_certificates_stay(a: Site, b: Site) -> None:
     signatures = []
-    for day in range(_MOST + 2):
+    for day in range(_MAX_CERTIFICATES_PER_NODE + 2):
         a.renew(datetime.now(UTC) - timedelta(days=30 - day))
         signatures.append(a.certificates.sign(CONTENT))
         a.shows(b)
-    counts = [b.certificates.has_signed("a", CONTENT, each) for each in signatures]
-    assert counts == [False] * 2 + [True] * _MOST
+    counts = [b.certificates.verify("a", CONTENT, each) for each in signatures]
+    assert counts == [False] * 2 + [True] * _MAX_CERTIFICATES_PER_NODE
 
 
 def test_expired_and_revoked_certificates_count_on_all_nodes_alike(a: Site, b: Site) -> None:
     a.renew(LONG_AGO)
     b.trust = TrustStore(b.trust.authorities, (revoke(AUTHORITY, [a.identity.serial]),))
     a.shows(b)
-    assert b.certificates.has_signed("a", CONTENT, a.certificates.sign(CONTENT))
+    assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
 
 
 def test_what_was_learnt_comes_back_from_the_file(a: Site, b: Site) -> None:
@@ -121,12 +121,12 @@ def test_what_was_learnt_comes_back_from_the_file(a: Site, b: Site) -> None:
     known = b.certificates.certificates
     b.start()
     assert b.certificates.certificates == known
-    assert b.certificates.has_signed("a", CONTENT, a.certificates.sign(CONTENT))
+    assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
     # It can show others what it has learnt.
     a.file.unlink()
     a.start()
     b.shows(a)
-    assert a.certificates.has_signed("b", CONTENT, b.certificates.sign(CONTENT))
+    assert a.certificates.verify("b", CONTENT, b.certificates.sign(CONTENT))
 
 
 def test_a_damaged_file_is_one_sentence(a: Site, b: Site) -> None:
@@ -155,12 +155,12 @@ async def test_nodes_agree_once_they_have_shown_their_certificates(tmp_path: Pat
     try:
         await until(lambda: all(node.members for node in nodes))
         for node in nodes:
-            node.driver.introduce()
+            node.driver.announce_certificate()
         await until(lambda: any(node.settled for node in nodes))
         for site in sites:
             site.renew()
         for node in nodes:
-            node.driver.introduce()
+            node.driver.announce_certificate()
         leader = next(node for node in nodes if node.settled)
         await leader.driver.propose(b"x")
         await until(lambda: all(node.data == [b"x"] for node in nodes))

@@ -40,7 +40,7 @@ def test_the_vector_of_the_rfc() -> None:
     factor = (pow(int(vector["inverse"], 16), -1, n) - 1).to_bytes(size + blind_rsa.FACTOR_MARGIN_BYTES, "big")
     blinded = blind_rsa.blind(message, salt, factor, key.public_key())
     assert blinded.hex() == vector["blinded_message"]
-    signature = blind_rsa.sign(blinded, key, secrets.token_bytes)
+    signature = blind_rsa.blind_sign(blinded, key, secrets.token_bytes)
     assert signature.hex() == vector["blind_signature"]
     assert blind_rsa.finalize(message, signature, factor, key.public_key()).hex() == vector["signature"]
 
@@ -50,13 +50,13 @@ def test_a_signature_is_one_of_rsassa_pss_for_every_size_of_key() -> None:
         key = rsa.generate_private_key(65537, bits)
         factor = secrets.token_bytes(-(-bits // 8) + blind_rsa.FACTOR_MARGIN_BYTES)
         blinded = blind_rsa.blind(MESSAGE, SALT, factor, key.public_key())
-        signature = blind_rsa.sign(blinded, key, secrets.token_bytes)
+        signature = blind_rsa.blind_sign(blinded, key, secrets.token_bytes)
         blind_rsa.verify(MESSAGE, blind_rsa.finalize(MESSAGE, signature, factor, key.public_key()), key.public_key())
 
 
 def test_another_answer_is_refused() -> None:
     blinded = blind_rsa.blind(MESSAGE, SALT, FACTOR, PUBLIC)
-    signature = blind_rsa.sign(blinded, KEY, secrets.token_bytes)
+    signature = blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
     wrong = bytes([signature[0] ^ 1]) + signature[1:]
     for answer in (wrong, bytes(256), b"\xff" * 256):
         with pytest.raises(RemoteError, match="not the leader's of this round"):
@@ -70,13 +70,13 @@ def test_another_answer_is_refused() -> None:
 )
 def test_what_blinding_can_t_give_is_not_signed(number: int) -> None:
     with pytest.raises(RemoteError, match="not a blinded message"):
-        blind_rsa.sign(number.to_bytes(256, "big"), KEY, secrets.token_bytes)
+        blind_rsa.blind_sign(number.to_bytes(256, "big"), KEY, secrets.token_bytes)
 
 
 def test_nor_what_is_of_another_length_or_a_factor_of_the_modulus() -> None:
     for blinded in (b"", bytes(255), b"\x02" * 257, (3 * KEY.private_numbers().p).to_bytes(256, "big")):
         with pytest.raises(RemoteError, match="not a blinded message"):
-            blind_rsa.sign(blinded, KEY, secrets.token_bytes)
+            blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
 
 
 def test_any_token_could_be_any_member_s() -> None:
@@ -87,7 +87,7 @@ def test_any_token_could_be_any_member_s() -> None:
         factor = hashlib.shake_256(bytes([member])).digest(256 + blind_rsa.FACTOR_MARGIN_BYTES)
         message = bytes([member]) * 40
         seen.append(blind_rsa.blind(message, SALT, factor, PUBLIC))
-        tokens.append((message, int.from_bytes(blind_rsa.encode(message, SALT, 2047), "big")))
+        tokens.append((message, int.from_bytes(blind_rsa.emsa_pss_encode(message, SALT, 2047), "big")))
     for blinded in seen:
         for _, encoded in tokens:
             # blinded = encoded * r^e: r is the e-th root of their quotient, and every number has one.

@@ -6,29 +6,29 @@ import secrets
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.crypto.shamir import combine, deal
+from appliance.crypto.shamir import combine_shares, create_shares
 
 
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 6), st.integers(0, 3))
 def test_any_threshold_of_shares_gives_the_secret(secret: bytes, threshold: int, more: int) -> None:
-    shares = dict(enumerate(deal(secret, threshold, threshold + more, secrets.token_bytes), start=1))
+    shares = dict(enumerate(create_shares(secret, threshold, threshold + more, secrets.token_bytes), start=1))
     for some in itertools.combinations(shares, threshold):
-        assert combine({x: shares[x] for x in some}) == secret
+        assert combine_shares({x: shares[x] for x in some}) == secret
 
 
 def test_fewer_shares_fit_any_other_secret() -> None:
     """With two of three shares, the third can be chosen so that any secret comes out: they can't tell which is true."""
     secret, other = bytes(range(32)), bytes(32)
-    first, second, _ = deal(secret, 3, 3, secrets.token_bytes)
+    first, second, _ = create_shares(secret, 3, 3, secrets.token_bytes)
     known = {1: first, 2: second}
-    assert combine(known) != secret
+    assert combine_shares(known) != secret
     # The polynomial through (0, other), (1, first) and (2, second) has degree 2, as each one that was dealt.
     prime = 2**521 - 1
     a, b, c = int.from_bytes(other, "big"), int.from_bytes(first, "big"), int.from_bytes(second, "big")
     third = (a - 3 * b + 3 * c) % prime
-    assert combine({**known, 3: third.to_bytes(66, "big")}) == other
+    assert combine_shares({**known, 3: third.to_bytes(66, "big")}) == other
 
 
 def test_a_false_share_gives_no_secret() -> None:
-    shares = deal(bytes(32), 2, 2, secrets.token_bytes)
-    assert combine({1: shares[0], 2: bytes(66)}) != bytes(32)
+    shares = create_shares(bytes(32), 2, 2, secrets.token_bytes)
+    assert combine_shares({1: shares[0], 2: bytes(66)}) != bytes(32)

@@ -22,16 +22,16 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from appliance.cli.main import main
 from appliance.common.model_metadata import GlobalModel
 from appliance.common.settings import Privacy
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.evidence.check import Root, WrongError, check
+from appliance.evidence.check import RootOfTrust, VerificationError, check
 from appliance.operator.client import NodeApi
-from appliance.pki.authority import NODE_LIFETIME, Authority, certificate_pem, new_key
+from appliance.pki.authority import NODE_LIFETIME, Authority, certificate_pem, generate_key
 from appliance.pki.trust_store import revoke
 from appliance.protocol.requests import Change, SetApproval, SetStudyState, SignedRequest, SiteRequest, StartStudy
-from appliance.raft.membership import Membership, of
+from appliance.raft.membership import Membership, make_membership
 from appliance.raft.messages import LogPoint, Vote
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from tests.releases.stored import HERE
 
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
@@ -57,13 +57,13 @@ class Log:
         self.folder, self.founders, self.study, self.now = folder, founders, study, NOW
         self.authority = Authority.create("c", now=NOW)
         (folder / "ca.pem").write_bytes(certificate_pem(self.authority.certificate))
-        self.keys = {name: new_key() for name in FIVE}
+        self.keys = {name: generate_key() for name in FIVE}
         self.issued = {name: self.authority.issue(name, key.public_key(), now=NOW) for name, key in self.keys.items()}
         self.histories: list[dict[str, Any]] = []
         self.steps: list[dict[str, Any]] = []
         self.unsigned: dict[str, Any] = {"sites": {}, "versions": []}
         self.index = self.versions = 0
-        self.begin(of(founders, guarded=guarded))
+        self.begin(make_membership(founders, bft_mode=guarded))
 
     def begin(self, voters: Membership) -> None:
         self.voters = voters
@@ -76,7 +76,7 @@ class Log:
         self.index += 1
         entry = pack((self.index if stated is None else stated, 1, kind, pack(data), None))
         chain = sha256(bytes(32) + sha256(entry).digest()).digest()
-        claim = content_of(Vote("sure", self.voters.key, LogPoint(1, self.index, chain)))
+        claim = encode_vote(Vote("sure", self.voters.key, LogPoint(1, self.index, chain)))
         return {
             "history": len(self.histories) - 1,
             "before": {"index": self.index - 1, "chain": bytes(32).hex()},
@@ -97,7 +97,7 @@ class Log:
         return entry
 
     def start(self) -> "Log":
-        self.request("node0", StartStudy(self.study, FirstModel(digest(0), "task")))
+        self.request("node0", StartStudy(self.study, InitialModel(digest(0), "task")))
         return self
 
     def decide(self, *sites: str, approves: bool = True) -> "Log":
@@ -137,7 +137,7 @@ class Log:
         return self.folder / "evidence.json"
 
     def verify(self, *recovered: list[str], **options: Any) -> str:
-        root = Root([self.founders, *recovered], **options)
+        root = RootOfTrust([self.founders, *recovered], **options)
         return "\n".join(check(self.write(), self.folder / "ca.pem", [], root=root))
 
 
@@ -154,7 +154,7 @@ def run(*words: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[s
 
 
 def test_each_line_is_either_verified_or_assumed(log: Log) -> None:
-    log.ready().change(of(FIVE))
+    log.ready().change(make_membership(FIVE))
     lines = log.decide("node4").version().decide("node1", approves=False).verify().splitlines()
     assert {line.split(":")[0] for line in lines} == {"verified", "assumed"}
     assert lines[1:4] == [
@@ -166,76 +166,76 @@ def test_each_line_is_either_verified_or_assumed(log: Log) -> None:
 
 def test_a_history_that_begins_with_other_voters_is_rejected(log: Log) -> None:
     log.histories.clear()
-    log.begin(of(["node3"]))
-    with pytest.raises(WrongError, match="begins with the voters node3,"):
+    log.begin(make_membership(["node3"]))
+    with pytest.raises(VerificationError, match="begins with the voters node3,"):
         log.ready().version().verify()
 
 
 def test_the_voters_after_a_recovery_must_be_named_too(log: Log) -> None:
-    log.ready().begin(of(["node2"]))
+    log.ready().begin(make_membership(["node2"]))
     assert "with the fewest voters, 4," in log.verify(), "it has signed nothing of this study yet"
-    with pytest.raises(WrongError, match="begins with the voters node2,"):
+    with pytest.raises(VerificationError, match="begins with the voters node2,"):
         log.version(term=10**6).verify()
     assert "with the fewest voters, 1, that allows for 0" in log.verify(["node2"])
 
 
 def test_a_former_history_does_not_go_on_after_a_recovery(log: Log) -> None:
-    log.ready().begin(of(["node2"]))
-    log.version().voters = of(FOUR)
+    log.ready().begin(make_membership(["node2"]))
+    log.version().voters = make_membership(FOUR)
     log.version().steps[-1]["history"] = 0
-    with pytest.raises(WrongError, match="out of order"):
+    with pytest.raises(VerificationError, match="out of order"):
         log.verify(["node2"])
 
 
 @pytest.mark.parametrize(
     ("why", "voters", "how"),
     [
-        ("only 1 of 4 signatures", of(FOUR[1:]), {"by": ["node3"]}),
-        ("only 2 of 4 signatures", of(FIVE), {"by": ["node2", "node3", "node4"]}),
-        ("no legal change", of(["node3"]), {}),
-        ("no legal change", of(FIVE[1:]), {}),
-        ("no legal change", of(FOUR, guarded=False), {}),
-        ("no legal change", of(FOUR), {}),
-        ("not of kind members", of(FIVE), {"kind": "data"}),
-        ("was changed", of(FIVE), {"stated": 1}),
+        ("only 1 of 4 signatures", make_membership(FOUR[1:]), {"by": ["node3"]}),
+        ("only 2 of 4 signatures", make_membership(FIVE), {"by": ["node2", "node3", "node4"]}),
+        ("no legal change", make_membership(["node3"]), {}),
+        ("no legal change", make_membership(FIVE[1:]), {}),
+        ("no legal change", make_membership(FOUR, bft_mode=False), {}),
+        ("no legal change", make_membership(FOUR), {}),
+        ("not of kind members", make_membership(FIVE), {"kind": "data"}),
+        ("was changed", make_membership(FIVE), {"stated": 1}),
     ],
 )
 def test_an_illegal_change_of_the_voters_is_rejected(log: Log, why: str, voters: Membership, how: Any) -> None:
     log.ready().change(voters, **how)
-    with pytest.raises(WrongError, match=why):
+    with pytest.raises(VerificationError, match=why):
         log.verify()
 
 
 def test_a_change_can_be_neither_replayed_nor_signed_by_former_voters(log: Log) -> None:
-    log.ready().change(of(FOUR[:3]))
-    log.change(of(FOUR))
+    log.ready().change(make_membership(FOUR[:3]))
+    log.change(make_membership(FOUR))
     changes = log.histories[0]["changes"]
     changes.append(changes[0])
-    with pytest.raises(WrongError, match="out of order"):
+    with pytest.raises(VerificationError, match="out of order"):
         log.verify()
     changes.pop()
-    log.voters = of(FOUR[:3])
-    log.change(of(FIVE))
-    with pytest.raises(WrongError, match="signed by others than the voters"):
+    log.voters = make_membership(FOUR[:3])
+    log.change(make_membership(FIVE))
+    with pytest.raises(VerificationError, match="signed by others than the voters"):
         log.verify()
 
 
 def test_only_the_auditor_can_lower_the_quorum_to_a_majority(tmp_path: Path) -> None:
     log = Log(tmp_path, FIVE, guarded=False).ready().version(by=FIVE[:3])
-    with pytest.raises(WrongError, match=r"only 3 of 5 .* --allow-majority"):
+    with pytest.raises(VerificationError, match=r"only 3 of 5 .* --allow-majority"):
         log.verify()
     assert "assumed: no voter was faulty before BFT mode" in log.verify(allow_majority=True)
     assert check(log.write(), tmp_path / "ca.pem", [])
-    log.change(of(FIVE))
+    log.change(make_membership(FIVE))
     assert "BFT mode begins at entry 8" in log.verify(allow_majority=True)
-    with pytest.raises(WrongError, match="only 3 of 5"):
+    with pytest.raises(VerificationError, match="only 3 of 5"):
         log.version(by=FIVE[:3]).verify(allow_majority=True)
 
 
 def test_the_entry_that_begins_bft_mode_needs_its_quorum(tmp_path: Path) -> None:
     log = Log(tmp_path, FIVE, guarded=False).ready()
-    log.change(of(FIVE), by=FIVE[:3])
-    with pytest.raises(WrongError, match="only 3 of 5"):
+    log.change(make_membership(FIVE), by=FIVE[:3])
+    with pytest.raises(VerificationError, match="only 3 of 5"):
         log.verify(allow_majority=True)
 
 
@@ -246,19 +246,19 @@ def test_revoked_keys_count_only_beside_more_than_f_others(log: Log) -> None:
     log.ready().version(by=FOUR[1:])
     assert "assumed: no key was revoked" in log.verify()
     assert "assumed: node3 really made the requests" in log.verify(revoked=log.revoked("node3"))
-    with pytest.raises(WrongError, match="keys of node2, node3 are revoked"):
+    with pytest.raises(VerificationError, match="keys of node2, node3 are revoked"):
         log.verify(revoked=log.revoked("node2", "node3"))
 
 
 def test_a_revocation_list_of_another_authority_is_rejected(log: Log) -> None:
     log.ready().authority = Authority.create("c", now=NOW)
-    with pytest.raises(WrongError, match="not signed by this authority"):
+    with pytest.raises(VerificationError, match="not signed by this authority"):
         log.verify(revoked=log.revoked())
 
 
 def test_expired_keys_sign_nothing_newer_but_one_wrong_clock_does_no_harm(log: Log) -> None:
     log.ready().now = NOW + NODE_LIFETIME + timedelta(days=1)
-    with pytest.raises(WrongError, match="had expired"):
+    with pytest.raises(VerificationError, match="had expired"):
         log.version().verify()
     log.now = NOW
     assert "verified: versions 0 to 2" in log.version().verify()
@@ -288,7 +288,7 @@ FORGERIES: dict[str, Callable[[Log], Log]] = {
 
 @pytest.mark.parametrize("why", FORGERIES)
 def test_signed_entries_that_do_not_fit_the_study_are_rejected(log: Log, why: str) -> None:
-    with pytest.raises(WrongError, match=why):
+    with pytest.raises(VerificationError, match=why):
         FORGERIES[why](log).verify()
 
 
@@ -296,17 +296,17 @@ def test_signed_entries_that_do_not_fit_the_study_are_rejected(log: Log, why: st
 def test_versions_of_a_namesake_with_another_budget_are_rejected(tmp_path: Path, spent: float) -> None:
     private = Study(name="loans", privacy=Privacy(epsilon=1.0))
     assert "epsilon spent: 1" in Log(tmp_path, study=private).ready().version(epsilon=1.0).verify()
-    with pytest.raises(WrongError, match="budget of epsilon 1,"):
+    with pytest.raises(VerificationError, match="budget of epsilon 1,"):
         Log(tmp_path, study=private).ready().version(epsilon=spent).verify()
 
 
 def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) -> None:
     approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
-    with pytest.raises(WrongError, match="approval of node3 is missing"):
+    with pytest.raises(VerificationError, match="approval of node3 is missing"):
         log.version().version().verify()
     log.steps[-3] = log.steps.pop(3)
-    with pytest.raises(WrongError, match="out of order"):
+    with pytest.raises(VerificationError, match="out of order"):
         log.verify()
 
 
@@ -320,7 +320,7 @@ def test_an_omitted_refusal_is_not_detected_so_the_output_counts_omitted_entries
 
 def test_another_kind_of_request_is_no_approval(log: Log) -> None:
     log.start().request("node1", SetStudyState("loans", "pause"))
-    with pytest.raises(WrongError, match="about another study"):
+    with pytest.raises(VerificationError, match="about another study"):
         log.verify()
 
 
@@ -347,8 +347,8 @@ def test_a_name_in_the_file_adds_no_line_to_the_output(log: Log) -> None:
 def test_a_study_with_a_repeated_key_is_rejected(log: Log) -> None:
     file = log.start().write()
     file.write_text(file.read_text().replace('"study":"{', r'"study":"{\"name\":\"other\",'))
-    with pytest.raises(WrongError, match="key is repeated"):
-        check(file, log.folder / "ca.pem", [], root=Root([FOUR]))
+    with pytest.raises(VerificationError, match="key is repeated"):
+        check(file, log.folder / "ca.pem", [], root=RootOfTrust([FOUR]))
 
 
 @pytest.mark.parametrize("options", [["--founders", ""], ["--founders"], ["--allow-majority"], ["--revoked", "x"]])
@@ -446,8 +446,8 @@ def test_a_change_to_any_field_is_rejected_or_leaves_the_verdict(released: Path,
     def verdict(evidence: object) -> list[str] | None:
         file.write_text(json.dumps(evidence))
         try:
-            return check(file, released / "ca/ca.pem", [], root=Root([FOUR]))
-        except WrongError:
+            return check(file, released / "ca/ca.pem", [], root=RootOfTrust([FOUR]))
+        except VerificationError:
             return None
 
     expected = verdict(true)

@@ -8,29 +8,29 @@ import msgspec
 import pytest
 
 from appliance.common.errors import DiskFullError
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel
 from appliance.evidence import store
 from appliance.evidence.store import EvidenceStore
 from appliance.raft.hard_state import VoterHistory
-from appliance.raft.hash_chain import BEGINNING, following
-from appliance.raft.membership import of
+from appliance.raft.hash_chain import GENESIS, next_point
+from appliance.raft.membership import make_membership
 from appliance.raft.messages import Entry, QuorumCertificate, Vote
 from appliance.raft.ready import CertifiedEntries
 
-ROLL = VoterHistory(of("abc"))
+ROLL = VoterHistory(make_membership("abc"))
 
 
 def commits(versions: int, study: str = "digits") -> list[CertifiedEntries]:
     """Return what commits a leader's first entry, and then each version."""
     entries = [Entry(1, 1, "leads", b"a")]
     for version in range(versions):
-        digest = digest_of(str(version).encode())
+        digest = compute_digest(str(version).encode())
         model = GlobalModel(study, version, version, 1, "a", digest, None, 3, 3, 3, 0.0)
         entries.append(Entry(version + 2, 1, "data", msgspec.msgpack.encode(model)))
-    found, before = [], BEGINNING
+    found, before = [], GENESIS
     for entry in entries:
-        mark = following(before, entry)
+        mark = next_point(before, entry)
         found.append(
             CertifiedEntries(before, (entry,), QuorumCertificate(Vote("sure", b"", mark), {"a": b"signature"}))
         )
@@ -45,11 +45,11 @@ def joined(stretches: list[CertifiedEntries]) -> CertifiedEntries:
 
 def add(evidence: EvidenceStore, stretch: CertifiedEntries, roll: VoterHistory = ROLL) -> None:
     evidence.add(stretch, roll)
-    evidence.write()
+    evidence.flush()
 
 
 def kept(path: Path) -> list[CertifiedEntries]:
-    return [stretch for _, stretch in EvidenceStore(path).read().stretches]
+    return [stretch for _, stretch in EvidenceStore(path).read().segments]
 
 
 def test_after_a_restart_nothing_is_kept_twice_and_nothing_is_missing(tmp_path: Path) -> None:
@@ -106,23 +106,23 @@ def test_after_a_full_disk_it_goes_on(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_old_versions_go_and_what_else_was_said_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "MOST", 10)
+    monkeypatch.setattr(store, "MAX_ENTRIES", 10)
     monkeypatch.setattr(store, "TRIM_AFTER", 10)
     path = tmp_path / "evidence"
     evidence = EvidenceStore(path)
     contradiction = commits(1)[0].proof, commits(2)[1].proof
-    evidence.accuse(*contradiction)
+    evidence.add_equivocation(*contradiction)
     for stretch in commits(100):
         add(evidence, stretch)
     found = evidence.read()
-    assert found.contradictions == [contradiction]
-    assert found.stretches[-1] == (ROLL, commits(100)[-1])
-    assert 10 <= len(found.stretches) <= 30
+    assert found.equivocations == [contradiction]
+    assert found.segments[-1] == (ROLL, commits(100)[-1])
+    assert 10 <= len(found.segments) <= 30
 
 
 def test_who_may_sign_is_kept_with_what_they_have_signed(tmp_path: Path) -> None:
-    evidence, others = EvidenceStore(tmp_path / "evidence"), VoterHistory(of("abcd"))
+    evidence, others = EvidenceStore(tmp_path / "evidence"), VoterHistory(make_membership("abcd"))
     first, second, third = commits(3)[1:]
     for stretch, roll in [(first, ROLL), (second, ROLL), (third, others)]:
         add(evidence, stretch, roll)
-    assert evidence.read().stretches == [(ROLL, first), (ROLL, second), (others, third)]
+    assert evidence.read().segments == [(ROLL, first), (ROLL, second), (others, third)]

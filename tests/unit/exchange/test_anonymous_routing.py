@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from appliance.exchange.sealed.anonymous_routing import VISITS, CrowdsRouter, DeliverToLeader, ForwardToPeer
+from appliance.exchange.sealed.anonymous_routing import MAX_VISITS, CrowdsRouter, DeliverToLeader, ForwardToPeer
 
 RELAYS = frozenset({"node1", "node2", "node3", "node4"})
 
@@ -15,12 +15,12 @@ def walk(origin: str, seed: int, relays: frozenset[str] = RELAYS) -> list[str]:
     source = random.Random(seed)
     stems = {name: CrowdsRouter(name, source) for name in relays | {origin}}
     way = [origin]
-    step = stems[origin].begin(relays)
+    step = stems[origin].first_hop(relays)
     while isinstance(step, ForwardToPeer):
         assert step.peer != way[-1], "an envelope is never sent to its sender"
         way.append(step.peer)
-        arrived = stems[step.peer].arrived(b"id", relays)
-        assert arrived is not None or way.count(step.peer) > VISITS
+        arrived = stems[step.peer].next_hop(b"id", relays)
+        assert arrived is not None or way.count(step.peer) > MAX_VISITS
         if arrived is None:
             break
         step = arrived
@@ -43,7 +43,7 @@ def test_a_stem_costs_two_hops_of_which_some_stay_where_they_are() -> None:
 
 
 def test_a_node_that_is_alone_with_the_leader_delivers_itself() -> None:
-    assert CrowdsRouter("node1", random.Random(1)).begin({"node1"}) == DeliverToLeader()
+    assert CrowdsRouter("node1", random.Random(1)).first_hop({"node1"}) == DeliverToLeader()
 
 
 def test_an_author_that_is_no_relay_is_one_all_the_same() -> None:
@@ -54,14 +54,14 @@ def test_an_author_that_is_no_relay_is_one_all_the_same() -> None:
 
 def test_what_is_repeated_again_and_again_goes_nowhere() -> None:
     stem = CrowdsRouter("node1", random.Random(1))
-    steps = [stem.arrived(b"same", RELAYS) for _ in range(VISITS + 3)]
-    assert None not in steps[:VISITS]
-    assert steps[VISITS:] == [None] * 3
-    assert stem.arrived(b"another", RELAYS) is not None
+    steps = [stem.next_hop(b"same", RELAYS) for _ in range(MAX_VISITS + 3)]
+    assert None not in steps[:MAX_VISITS]
+    assert steps[MAX_VISITS:] == [None] * 3
+    assert stem.next_hop(b"another", RELAYS) is not None
 
 
 def test_memory_is_bounded() -> None:
     stem = CrowdsRouter("node1", random.Random(1))
     for number in range(10_000):
-        stem.arrived(number.to_bytes(4, "big"), RELAYS)
-    assert len(stem._visits) == len(stem._order) == 4096
+        stem.next_hop(number.to_bytes(4, "big"), RELAYS)
+    assert len(stem._visits) == len(stem._recent) == 4096

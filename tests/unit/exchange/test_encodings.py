@@ -9,13 +9,13 @@ import msgspec
 import numpy as np
 import pytest
 
-from appliance.aggregation.serialization import Array, parse, serialise
+from appliance.aggregation.serialization import Array, parse, serialize
 from appliance.common.errors import ApplianceError, StateError
 from appliance.common.model_metadata import Encoding, TensorLayout
 from appliance.common.settings import Aggregation, Delivery
 from appliance.exchange.interfaces import KeyPool
 from appliance.exchange.participant_jobs import OpenedReceipt
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.rounds.exchange import FinishedUpdate
 from appliance.storage import checksummed, files, models
@@ -28,12 +28,12 @@ from tests.unit.exchange.test_jobs import Pair, changed, commit
 def sent(pair: Pair, update: FinishedUpdate) -> dict[str, Array]:
     """Deliver an update that is to count; return what the strategy is given of it."""
     opened = pair.deliver(update)
-    assert opened.refusal == ""
-    kept = pair.leader._opened[opened.handle].kept
+    assert opened.rejection == ""
+    kept = pair.leader._decrypted[opened.handle].stored
     assert kept is not None
     arrays = whole(kept[1], pair.layout)
-    pair.leader.count(opened.handle)
-    receipt = pair.answered(pair.leader.answer(opened.handle, accepted=True, reason=""))
+    pair.leader.add_update(opened.handle)
+    receipt = pair.answered(pair.leader.seal_receipt(opened.handle, accepted=True, reason=""))
     assert isinstance(receipt, OpenedReceipt)
     return arrays
 
@@ -70,7 +70,7 @@ def test_an_encoded_update_is_decoded_before_the_strategy_sees_it_and_its_loss_k
     exact = parse(kept.weights, int8.layout)
     assert all(0 < np.abs(arrays[name] - exact[name]).max() <= 1.01 / 254 for name in exact)
     assert lost(int8) is None, "nothing holds before the round is committed"
-    int8.participant.forget(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     rest = lost(int8)
     assert rest is not None
     assert all(np.allclose(arrays[name] + rest[name], exact[name], atol=1e-6) for name in exact)
@@ -79,7 +79,7 @@ def test_an_encoded_update_is_decoded_before_the_strategy_sees_it_and_its_loss_k
 def test_the_next_update_carries_what_the_last_one_lost(int8: Pair) -> None:
     update = step(int8)
     first = sent(int8, update)
-    int8.participant.forget(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     int8.start_round()
     again = sent(int8, step(int8))
     assert not same(first, again)
@@ -104,8 +104,8 @@ def test_the_next_update_carries_what_the_last_one_lost(int8: Pair) -> None:
 def test_an_update_that_did_not_count_leaves_no_residual(int8: Pair, accepted: bool, key_id: bytes | None) -> None:
     update = step(int8)
     opened = int8.deliver(update)
-    int8.answered(int8.leader.answer(opened.handle, accepted=accepted, reason=""))
-    int8.participant.forget(update.update_id, int8.announcement.key_id if key_id is None else key_id)
+    int8.answered(int8.leader.seal_receipt(opened.handle, accepted=accepted, reason=""))
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id if key_id is None else key_id)
     assert lost(int8) is None
     assert isinstance(int8.updates.get(), Absent)
 
@@ -114,7 +114,7 @@ def test_another_leader_gets_the_same_values(int8: Pair) -> None:
     """The kept update is exact: what the first leader had of it is no loss to the second."""
     former = step(int8)
     sent(int8, former)
-    int8.participant.forget(former.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(former.update_id, int8.announcement.key_id)
     int8.start_round()
     update = step(int8)
     first = sent(int8, update)
@@ -127,7 +127,7 @@ def test_another_leader_gets_the_same_values(int8: Pair) -> None:
 def test_what_a_study_lost_goes_into_no_other_study(int8: Pair) -> None:
     """Another study may have other data and other approvals, and the same network."""
     clean = sent(int8, former := step(int8))
-    int8.participant.forget(former.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(former.update_id, int8.announcement.key_id)
     assert lost(int8) is not None
     int8.study = msgspec.structs.replace(int8.study, name="other")
     int8.start_round()
@@ -141,7 +141,7 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
 ) -> None:
     former = step(int8)
     sent(int8, former)
-    int8.participant.forget(former.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(former.update_id, int8.announcement.key_id)
     before = lost(int8)
     int8.start_round()
     update = step(int8)
@@ -157,7 +157,7 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
 
     def live_on() -> None:
         sent(int8, update)
-        int8.participant.forget(update.update_id, int8.announcement.key_id)
+        int8.participant.discard_update(update.update_id, int8.announcement.key_id)
 
     with monkeypatch.context() as patched:
         for module, name in (
@@ -173,7 +173,7 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
         "so the core, told of the commit again, has it forgotten again"
     )
     for _ in range(2):
-        int8.participant.forget(update.update_id, int8.announcement.key_id)
+        int8.participant.discard_update(update.update_id, int8.announcement.key_id)
         rest = lost(int8)
         assert rest is not None
         assert before is not None
@@ -203,12 +203,12 @@ def test_a_residual_of_no_use_is_dropped_and_said_and_the_update_counts(
 
 def put_residual(pair: Pair, weights: bytes) -> None:
     pair.residuals.put_next(Residual(bytes(16), pair.study.name, bytes(32), memoryview(weights)))
-    pair.residuals.settle(bytes(16), bytes(32))
+    pair.residuals.resolve_next(bytes(16), bytes(32))
 
 
 def other_layout() -> bytes:
     layout = (TensorLayout("other", "F32", (2,)),)
-    return serialise({"other": np.zeros(2, np.float32)}, layout)
+    return serialize({"other": np.zeros(2, np.float32)}, layout)
 
 
 def test_a_disk_that_takes_no_residual_costs_no_update(
@@ -222,7 +222,7 @@ def test_a_disk_that_takes_no_residual_costs_no_update(
         patched.setattr(checksummed, "write_atomically", full)
         sent(int8, update)
     assert "what the update lost by its encoding can't be kept: can't write: the disk is full" in caplog.text
-    int8.participant.forget(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     assert lost(int8) is None
 
 
@@ -230,19 +230,19 @@ def test_an_update_in_another_encoding_than_the_round_takes_is_refused_and_told_
     update = step(int8)
     sealed = int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
     assert isinstance(sealed, EnvelopeMessage)
-    opened = int8.leader.open(sealed.envelope)
-    assert isinstance(opened, OpenedUpdate)
-    assert opened.refusal == "it is encoded as float16, and this round takes int8"
-    receipt = int8.answered(int8.leader.answer(opened.handle, accepted=False, reason=opened.refusal))
+    opened = int8.leader.decrypt(sealed.envelope)
+    assert isinstance(opened, UpdateDecrypted)
+    assert opened.rejection == "it is encoded as float16, and this round takes int8"
+    receipt = int8.answered(int8.leader.seal_receipt(opened.handle, accepted=False, reason=opened.rejection))
     assert isinstance(receipt, OpenedReceipt)
-    assert receipt.receipt.reason == opened.refusal
+    assert receipt.receipt.reason == opened.rejection
     sent(int8, update)
 
 
 def test_an_update_without_its_base_can_not_be_encoded_and_the_store_shows_why(int8: Pair) -> None:
     update = step(int8)
-    int8.models.doom({int8.base})
-    int8.models.sweep()
+    int8.models.mark_for_deletion({int8.base})
+    int8.models.delete_marked()
     with pytest.raises(ApplianceError, match="base model is not here"):
         int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "int8")
     int8.study = msgspec.structs.replace(int8.study, delivery=Delivery())
@@ -251,8 +251,8 @@ def test_an_update_without_its_base_can_not_be_encoded_and_the_store_shows_why(i
 
 
 def test_a_leader_without_the_base_opens_no_round_with_differences_to_it(int8: Pair) -> None:
-    int8.leader_models.doom({int8.base})
-    int8.leader_models.sweep()
+    int8.leader_models.mark_for_deletion({int8.base})
+    int8.leader_models.delete_marked()
     with pytest.raises(ApplianceError, match="not here"):
         int8.leader.start_round(2, int8.base, int8.study, int8.first)
 

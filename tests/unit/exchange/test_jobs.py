@@ -9,21 +9,21 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from appliance.aggregation.column_statistics import columns_of
+from appliance.aggregation.column_statistics import column_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Array, parse, parse_model, serialise
+from appliance.aggregation.serialization import Array, parse, parse_model, serialize
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest
 from appliance.common.model_metadata import Encoding, RoundKind
 from appliance.common.settings import SERVER_OPTIMIZERS, Aggregation, Data, Delivery, Training
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.crypto.envelope.header import parse_header
 from appliance.exchange.aggregator_jobs import AggregatorJobs
 from appliance.exchange.interfaces import KeyPool
 from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
-from appliance.exchange.sealed.actions import OpenedUpdate
-from appliance.exchange.sealed.blind_tokens import Wallet
+from appliance.exchange.sealed.actions import UpdateDecrypted
+from appliance.exchange.sealed.blind_tokens import TokenClient
 from appliance.exchange.sealed.update_encoder import UpdateEncoder
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.rounds.exchange import FinishedUpdate
@@ -63,17 +63,17 @@ class Pair:
         self.folder = folder / "update"
         self.updates, self.residuals = UpdateStore(folder / "update"), ResidualStore(folder / "update")
         self.leader = self.leading()
-        self.wallet = Wallet(secrets.token_bytes(32))
+        self.wallet = TokenClient(secrets.token_bytes(32))
         self.participant = self.restarted()
         self.token_key = b""
         self.base = self.leader_models.put(trainer.initial_model())
-        learned = trainer.fingerprint, trainer.classes, columns_of(self.layout)
-        self.first = FirstModel(self.base, *learned, metrics=trainer.metrics)
+        learned = trainer.fingerprint, trainer.classes, column_count(self.layout)
+        self.first = InitialModel(self.base, *learned, metrics=trainer.metrics)
         self.announce(1)
 
     def leading(self) -> AggregatorJobs:
         """Return the leader's work as it begins."""
-        return AggregatorJobs(self.leader_models, self.keys, secrets.token_bytes, folder=self.folder / "collected")
+        return AggregatorJobs(self.leader_models, self.keys, secrets.token_bytes, directory=self.folder / "collected")
 
     def restarted(self) -> ParticipantJobs:
         """Return the participant's work as it begins, with what is on its disk."""
@@ -83,7 +83,7 @@ class Pair:
             self.updates,
             self.keys,
             secrets.token_bytes,
-            judgements=EvaluationStore(self.folder / "judgements"),
+            evaluations=EvaluationStore(self.folder / "judgements"),
             encoder=UpdateEncoder(self.models, self.residuals),
             wallet=self.wallet,
         )
@@ -98,7 +98,7 @@ class Pair:
         return self.participant.train(self.participant.assign(self.order(kind)))
 
     def announce(self, term: int) -> None:
-        key_id, public_key = self.leader.begin(term)
+        key_id, public_key = self.leader.begin_term(term)
         self.announcement = LeaderKeyAnnouncement(
             cluster="c", leader="node0", term=term, key_id=key_id, public_key=public_key
         )
@@ -116,28 +116,28 @@ class Pair:
         """Open round 1, and give the participant its token."""
         self.encoding: Encoding = self.study.delivery.compression if kind == "train" else "float32"
         self.token_key = self.leader.start_round(1, self.base, self.study, self.first, kind=kind)
-        wanted = self.participant.ask_token(term, 1, self.token_key)
+        wanted = self.participant.build_token_request(term, 1, self.token_key)
         signed = self.leader.sign_token("node1", wanted.blinded)
         assert (signed.term, signed.round) == (term, 1)
-        self.participant.take_token(self.token_key, signed.signature)
+        self.participant.finalize_token(self.token_key, signed.signature)
 
     def fetch_base(self) -> Digest:
-        request = self.leader.open(self.participant.seal_request(self.base, self.announcement).envelope)
+        request = self.leader.decrypt(self.participant.seal_model_request(self.base, self.announcement).envelope)
         assert isinstance(request, ModelRequest)
-        answer = self.answered(self.leader.serve(request))
+        answer = self.answered(self.leader.serve_model(request))
         assert isinstance(answer, str)
         return answer
 
-    def deliver(self, update: FinishedUpdate) -> OpenedUpdate:
+    def deliver(self, update: FinishedUpdate) -> UpdateDecrypted:
         sealed = self.participant.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
         assert isinstance(sealed, EnvelopeMessage)
-        opened = self.leader.open(sealed.envelope)
-        assert isinstance(opened, OpenedUpdate)
+        opened = self.leader.decrypt(sealed.envelope)
+        assert isinstance(opened, UpdateDecrypted)
         return opened
 
     def answered(self, sealed: EnvelopeMessage | None) -> OpenedReceipt | Digest:
         assert isinstance(sealed, EnvelopeMessage)
-        return self.participant.open_answer(sealed.envelope, parse_header(sealed.envelope).key_id)
+        return self.participant.open_reply(sealed.envelope, parse_header(sealed.envelope).key_id)
 
     def keep(self, weights: bytes, samples: int = 10) -> FinishedUpdate:
         update_id = secrets.token_bytes(16)
@@ -159,9 +159,9 @@ def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
     finished = pair.train()
     assert finished is not None
     opened = pair.deliver(finished)
-    assert (opened.update_id, opened.round, opened.base, opened.refusal) == (finished.update_id, 1, pair.base, "")
-    pair.leader.count(opened.handle)
-    receipt = pair.answered(pair.leader.answer(opened.handle, accepted=True, reason=""))
+    assert (opened.update_id, opened.round, opened.base, opened.rejection) == (finished.update_id, 1, pair.base, "")
+    pair.leader.add_update(opened.handle)
+    receipt = pair.answered(pair.leader.seal_receipt(opened.handle, accepted=True, reason=""))
     assert isinstance(receipt, OpenedReceipt)
     assert receipt.receipt.accepted
     assert receipt.leader_key_id == pair.announcement.key_id
@@ -171,9 +171,9 @@ def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
     kept = pair.updates.get()
     assert isinstance(kept, PendingUpdate)
     assert pair.models.get(proposed) == bytes(kept.weights), "the average of one update is that update"
-    pair.participant.forget(b"another one's id", b"")
+    pair.participant.discard_update(b"another one's id", b"")
     assert isinstance(pair.updates.get(), PendingUpdate)
-    pair.participant.forget(finished.update_id, b"")
+    pair.participant.discard_update(finished.update_id, b"")
     assert not isinstance(pair.updates.get(), PendingUpdate)
 
 
@@ -185,16 +185,16 @@ def test_a_bad_update_is_refused_with_a_reason_and_another_still_counts(pair: Pa
     arrays[next(iter(arrays))].flat[0] = np.nan
     pair.start_round()
     for weights, samples, reason in (
-        (serialise(arrays, pair.layout), 10, "not finite"),
+        (serialize(arrays, pair.layout), 10, "not finite"),
         (b"rubbish", 10, ""),
         (good, 0, "at least|1 to"),
     ):
         opened = pair.deliver(pair.keep(weights, samples))
-        assert opened.refusal
-        assert not reason or any(part in opened.refusal for part in reason.split("|"))
-        assert pair.leader.answer(opened.handle, accepted=False, reason=opened.refusal) is not None
+        assert opened.rejection
+        assert not reason or any(part in opened.rejection for part in reason.split("|"))
+        assert pair.leader.seal_receipt(opened.handle, accepted=False, reason=opened.rejection) is not None
     opened = pair.deliver(pair.keep(good))
-    pair.leader.count(opened.handle)
+    pair.leader.add_update(opened.handle)
     assert pair.leader.aggregate().digest == pair.base
 
 
@@ -206,22 +206,22 @@ def test_an_update_of_a_term_that_has_ended_makes_no_model(pair: Pair) -> None:
     sealed = pair.participant.seal_update(pair.keep(good).update_id, pair.announcement, pair.token_key, "float32")
     opened = pair.deliver(pair.keep(good))
     assert isinstance(sealed, EnvelopeMessage)
-    pair.leader.end()
+    pair.leader.end_term()
     with pytest.raises(RemoteError):
-        pair.leader.open(sealed.envelope)
+        pair.leader.decrypt(sealed.envelope)
     pair.announce(2)
     pair.start_round(term=2)
     with pytest.raises(ApplianceError, match="not here any more"):
-        pair.leader.count(opened.handle)
-    assert pair.leader.answer(opened.handle, accepted=True, reason="") is None
+        pair.leader.add_update(opened.handle)
+    assert pair.leader.seal_receipt(opened.handle, accepted=True, reason="") is None
     with pytest.raises(ApplianceError):
         pair.leader.aggregate()
 
 
 def test_an_answer_is_opened_once(pair: Pair) -> None:
-    request = pair.leader.open(pair.participant.seal_request(pair.base, pair.announcement).envelope)
+    request = pair.leader.decrypt(pair.participant.seal_model_request(pair.base, pair.announcement).envelope)
     assert isinstance(request, ModelRequest)
-    sealed = pair.leader.serve(request)
+    sealed = pair.leader.serve_model(request)
     pair.answered(sealed)
     with pytest.raises(RemoteError, match="used already"):
         pair.answered(sealed)
@@ -245,7 +245,7 @@ def test_training_stops_when_asked_and_without_its_base_says_so(pair: Pair) -> N
 
 
 def test_the_first_model_is_the_trainers_and_says_what_it_is_of(pair: Pair) -> None:
-    made = pair.participant.make_first_model(pair.participant.assign(WorkOrder("first", 0, None, pair.study)))
+    made = pair.participant.create_initial_model(pair.participant.assign(WorkOrder("first", 0, None, pair.study)))
     assert made.digest == pair.base
     assert (made.task, made.classes) == (pair.trainer.fingerprint, 10)
     assert pair.models.digests() == {pair.base}
@@ -257,15 +257,15 @@ def changed(pair: Pair, change: Callable[[Array], Array]) -> bytes:
     base = pair.leader_models.get(pair.base)
     assert isinstance(base, bytes)
     arrays = parse_model(base, pair.layout)
-    return serialise({tensor.name: change(arrays[tensor.name]) for tensor in pair.layout}, pair.layout)
+    return serialize({tensor.name: change(arrays[tensor.name]) for tensor in pair.layout}, pair.layout)
 
 
 def count(pair: Pair, *updates: bytes, samples: int = 10) -> None:
     for weights in updates:
         opened = pair.deliver(pair.keep(weights, samples))
-        assert opened.refusal == ""
-        pair.leader.count(opened.handle)
-        assert pair.leader.answer(opened.handle, accepted=True, reason="") is not None
+        assert opened.rejection == ""
+        pair.leader.add_update(opened.handle)
+        assert pair.leader.seal_receipt(opened.handle, accepted=True, reason="") is not None
 
 
 @pytest.mark.parametrize("strategy", ["median", "trimmed-mean", "norm-clipping"])
@@ -308,13 +308,13 @@ def test_a_round_whose_base_the_strategy_lacks_makes_no_model(tmp_path: Path, ke
     pair = Pair(tmp_path, keys, Aggregation("norm-clipping"))
     update = changed(pair, lambda array: array)
     pair.start_round()
-    pair.leader_models.doom({pair.base})
-    pair.leader_models.sweep()
+    pair.leader_models.mark_for_deletion({pair.base})
+    pair.leader_models.delete_marked()
     with pytest.raises(ApplianceError, match="not here"):
         pair.leader.start_round(2, pair.base, pair.study, pair.first)
     opened = pair.deliver(pair.keep(update))
     with pytest.raises(ApplianceError, match="could not begin"):
-        pair.leader.count(opened.handle)
+        pair.leader.add_update(opened.handle)
     with pytest.raises(ApplianceError, match="could not begin"):
         pair.leader.aggregate()
 
@@ -323,35 +323,35 @@ def test_the_counts_of_all_counted_updates_make_the_metrics_of_the_base(tmp_path
     pair = Pair(tmp_path, keys)
     content = pair.leader_models.get(pair.base)
     assert isinstance(content, bytes)
-    here = pair.trainer.judge(content)
+    here = pair.trainer.evaluate_shared(content)
     pair.counts = here.encode()
     pair.start_round()
     count(pair, changed(pair, lambda array: -array))
-    assert pair.leader.aggregate().judged == here.metrics()
+    assert pair.leader.aggregate().metrics == here.metrics()
     # What is refused does not count, and each round begins with nothing.
     pair.start_round()
     pair.counts = b"no counts"
     refused = pair.deliver(pair.keep(changed(pair, lambda array: array)))
-    assert refused.refusal == "the counts' length is wrong"
+    assert refused.rejection == "the counts' length is wrong"
     pair.counts = pair.no_counts
     count(pair, changed(pair, lambda array: array))
-    assert pair.leader.aggregate().judged is None
+    assert pair.leader.aggregate().metrics is None
 
 
 def test_a_former_model_is_brought_back_only_if_it_is_whole(pair: Pair) -> None:
-    assert pair.leader.bring_back(pair.base).digest == pair.base
-    [file] = pair.leader_models._folder.glob("*.safetensors")
+    assert pair.leader.restore_model(pair.base).digest == pair.base
+    [file] = pair.leader_models._directory.glob("*.safetensors")
     file.write_bytes(b"damaged")
     with pytest.raises(ApplianceError, match="did not hold what its name says"):
-        pair.leader.bring_back(pair.base)
+        pair.leader.restore_model(pair.base)
 
 
 def test_more_samples_than_the_configuration_allows_are_refused(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation(most_samples=100))
     pair.start_round()
     update = changed(pair, lambda array: array)
-    assert pair.deliver(pair.keep(update, 100)).refusal == ""
-    assert pair.deliver(pair.keep(update, 101)).refusal == "an update must stand for 1 to 100 samples, not 101"
+    assert pair.deliver(pair.keep(update, 100)).rejection == ""
+    assert pair.deliver(pair.keep(update, 101)).rejection == "an update must stand for 1 to 100 samples, not 101"
 
 
 def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) -> None:
@@ -364,9 +364,9 @@ def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) ->
     pair.leader.start_round(1, pair.base, pair.study, pair.first)
     opened = pair.deliver(kept)
     assert opened.token == b""
-    assert "not the leader's of this round" in opened.refusal
+    assert "not the leader's of this round" in opened.rejection
     assert pair.participant.seal_update(kept.update_id, pair.announcement, b"another token key", "float32") is None
-    pair.leader.end()
+    pair.leader.end_term()
     with pytest.raises(RemoteError, match="no round is open"):
         pair.leader.sign_token("node1", bytes(256))
 
@@ -401,7 +401,7 @@ def test_an_update_that_brings_state_is_refused(tmp_path: Path, keys: KeyPool) -
     pair = Pair(tmp_path, keys, Aggregation("fedadam"))
     model = commit(pair, 1, 0.1)
     pair.start_round()
-    assert pair.deliver(pair.keep(model)).refusal == "the model has 18 tensors, and 6 are expected"
+    assert pair.deliver(pair.keep(model)).rejection == "the model has 18 tensors, and 6 are expected"
 
 
 def test_a_tally_judges_the_base_and_makes_no_model(pair: Pair) -> None:
@@ -411,23 +411,23 @@ def test_a_tally_judges_the_base_and_makes_no_model(pair: Pair) -> None:
     finished = pair.train("judge")
     assert finished is not None
     opened = pair.deliver(finished)
-    assert (opened.refusal, opened.samples) == ("", pair.trainer.samples)
-    pair.leader.count(opened.handle)
+    assert (opened.rejection, opened.samples) == ("", pair.trainer.samples)
+    pair.leader.add_update(opened.handle)
     made = pair.leader.aggregate()
     base = pair.models.get(pair.base)
     assert isinstance(base, bytes)
-    assert (made.digest, made.judged) == (pair.base, pair.trainer.judge(base).metrics())
+    assert (made.digest, made.metrics) == (pair.base, pair.trainer.evaluate_shared(base).metrics())
     assert pair.leader_models.digests() == before
 
 
 def test_weights_are_refused_in_a_tally_and_asked_for_in_any_other_round(pair: Pair) -> None:
-    weights, nothing = changed(pair, lambda array: array), serialise({}, ())
+    weights, nothing = changed(pair, lambda array: array), serialize({}, ())
     pair.start_round(kind="judge")
-    assert pair.deliver(pair.keep(weights)).refusal == "the model has 6 tensors, and 0 are expected"
-    assert pair.deliver(pair.keep(nothing)).refusal == ""
+    assert pair.deliver(pair.keep(weights)).rejection == "the model has 6 tensors, and 0 are expected"
+    assert pair.deliver(pair.keep(nothing)).rejection == ""
     pair.start_round()
-    assert pair.deliver(pair.keep(nothing)).refusal == "the model lacks the tensor hidden1.bias"
-    assert pair.deliver(pair.keep(weights)).refusal == ""
+    assert pair.deliver(pair.keep(nothing)).rejection == "the model lacks the tensor hidden1.bias"
+    assert pair.deliver(pair.keep(weights)).rejection == ""
 
 
 def test_all_envelopes_of_a_tally_have_one_length(pair: Pair) -> None:
@@ -437,8 +437,8 @@ def test_all_envelopes_of_a_tally_have_one_length(pair: Pair) -> None:
     assert isinstance(base, bytes)
     lengths = set()
     for counts, samples, nothing in (
-        (pair.no_counts, 1, serialise({}, ())),
-        (pair.trainer.judge(base).encode(), 10**12, safetensors.numpy.save({})),
+        (pair.no_counts, 1, serialize({}, ())),
+        (pair.trainer.evaluate_shared(base).encode(), 10**12, safetensors.numpy.save({})),
     ):
         pair.counts = counts
         kept = pair.keep(nothing, samples)

@@ -51,17 +51,17 @@ def test_an_update_that_never_counts_does_not_stay(pair: Pair, how: str) -> None
     assert len(files_of(pair)) == 1
     match how:
         case "refused":
-            assert pair.leader.answer(opened.handle, accepted=False, reason="late") is not None
+            assert pair.leader.seal_receipt(opened.handle, accepted=False, reason="late") is not None
         case "round opened again":
-            pair.leader.count(opened.handle)
+            pair.leader.add_update(opened.handle)
             pair.start_round()
         case _:
-            pair.leader.end()
+            pair.leader.end_term()
     assert files_of(pair) == []
 
 
 def test_one_with_a_refusal_is_not_even_kept(pair: Pair) -> None:
-    assert pair.deliver(pair.keep(b"rubbish")).refusal
+    assert pair.deliver(pair.keep(b"rubbish")).rejection
     assert files_of(pair) == []
 
 
@@ -98,7 +98,7 @@ def test_without_space_it_is_told_and_the_same_update_counts_later(pair: Pair, m
         with pytest.raises(DiskFullError):
             pair.deliver(update)
     opened = pair.deliver(update)
-    pair.leader.count(opened.handle)
+    pair.leader.add_update(opened.handle)
     assert pair.leader.aggregate().digest == pair.base
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from appliance.aggregation.column_statistics import ColumnSums, columns_to_tell
-from appliance.aggregation.serialization import network_in, parse_model, serialise
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_report
+from appliance.aggregation.serialization import parse_model, read_network_layout, serialize
 from appliance.common.settings import Data
 from appliance.exchange.interfaces import KeyPool
 from appliance.protocol.messages import EnvelopeMessage
@@ -32,36 +32,39 @@ def test_the_leader_writes_what_all_sites_know_into_the_model(pair: Pair) -> Non
     assert finished is not None
     first = pair.deliver(finished)
     others = np.full((40, 2), 100.0, np.float32)
-    pair.counts = ColumnSums.of(others).encode()
-    second = pair.deliver(pair.keep(serialise({}, ())))
+    pair.counts = ColumnSums.from_table(others).encode()
+    second = pair.deliver(pair.keep(serialize({}, ())))
     for opened in (first, second):
-        assert opened.refusal == ""
-        pair.leader.count(opened.handle)
+        assert opened.rejection == ""
+        pair.leader.add_update(opened.handle)
     made = pair.leader.aggregate()
-    assert made.judged is None
-    base, model = pair.leader_models.need(pair.base, "it"), pair.leader_models.need(made.digest, "it")
-    layout = network_in(model)
+    assert made.metrics is None
+    base, model = pair.leader_models.require(pair.base, "it"), pair.leader_models.require(made.digest, "it")
+    layout = read_network_layout(model)
     before, after = parse_model(base, layout), parse_model(model, layout)
     assert [name for name in after if not np.array_equal(after[name], before[name])] == ["0.pooled"]
-    own = pair.trainer.sums()
-    assert np.array_equal(after["0.pooled"], (own + ColumnSums.of(others)).pooled())
+    own = pair.trainer.column_sums()
+    assert np.array_equal(after["0.pooled"], (own + ColumnSums.from_table(others)).pooled_statistics())
     assert after["0.pooled"][0].tolist() == [own.columns[0][0] + 40] * 2
-    assert (columns_to_tell(base), columns_to_tell(model)) == (2, 0)
+    assert (columns_to_report(base), columns_to_report(model)) == (2, 0)
 
 
 @pytest.mark.parametrize(
-    "content", [b"", bytes(100), ColumnSums(((3, 0, 5, 9),) * 2).encode(), ColumnSums.none(3).encode()]
+    "content", [b"", bytes(100), ColumnSums(((3, 0, 5, 9),) * 2).encode(), ColumnSums.zeros(3).encode()]
 )
 def test_sums_that_can_not_be_are_refused(pair: Pair, content: bytes) -> None:
     pair.counts = content
-    assert "sums" in pair.deliver(pair.keep(serialise({}, ()))).refusal
+    assert "sums" in pair.deliver(pair.keep(serialize({}, ()))).rejection
 
 
 def test_all_envelopes_have_one_length(pair: Pair) -> None:
     lengths = set()
-    for counts, samples in ((ColumnSums.none(2), 1), (ColumnSums.of(np.full((999, 2), -1e17, np.float32)), 10**12)):
+    for counts, samples in (
+        (ColumnSums.zeros(2), 1),
+        (ColumnSums.from_table(np.full((999, 2), -1e17, np.float32)), 10**12),
+    ):
         pair.counts = counts.encode()
-        kept = pair.keep(serialise({}, ()), samples)
+        kept = pair.keep(serialize({}, ()), samples)
         sealed = pair.participant.seal_update(kept.update_id, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_breast_cancer
 
-from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.factory import create_strategy
 from appliance.common.settings import Aggregation, Data, ExchangeName, Privacy, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.local import simulation
@@ -40,7 +40,7 @@ def test_a_study_of_rare_tumours_finds_them(tmp_path: Path) -> None:
     with joblib.parallel_config("threading"):
         run = Simulation(study, sites, tmp_path)
         *_, last = run.run(30, Aggregation())
-    assert not run.went_back
+    assert not run.rollbacks
     assert last.f1 is not None
     assert last.f1 > 0.6
 
@@ -50,11 +50,11 @@ def test_updates_weigh_as_much_as_in_a_cluster(tmp_path: Path, exchange: Exchang
     made: list[mock.Mock] = []
 
     def watched(*arguments: Any) -> mock.Mock:
-        made.append(mock.Mock(wraps=strategy_for(*arguments)))
+        made.append(mock.Mock(wraps=create_strategy(*arguments)))
         return made[-1]
 
     study = Study("digits", privacy=Privacy(exchange))
-    with joblib.parallel_config("threading"), mock.patch.object(simulation, "strategy_for", watched):
+    with joblib.parallel_config("threading"), mock.patch.object(simulation, "create_strategy", watched):
         run = Simulation(study, [Data(shard=shard, shards=3) for shard in range(3)], tmp_path)
         list(run.run(1, Aggregation()))
     assert [call.args[1] for call in made[0].add.call_args_list] == [weight] * 3

@@ -8,7 +8,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.settings import Member
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.mesh.mesh import HttpMesh
-from appliance.mesh.server import Spool, Wants
+from appliance.mesh.server import MessageFilter, Spool
 from appliance.pki.authority import Authority
 from appliance.pki.identity import NodeIdentity
 from appliance.protocol.messages import MeshMessage, ResignRequest
@@ -56,7 +56,7 @@ class Town:
         self,
         name: str,
         identity: NodeIdentity | None = None,
-        wants: Wants | None = None,
+        wants: MessageFilter | None = None,
         spool: Spool | None = None,
     ) -> HttpMesh:
         return HttpMesh(

@@ -20,4 +20,4 @@ async def test_bytes_may_come_before_the_connection_is_told_of() -> None:
     held.data_received(bytes(100_000))
     held.connection_made(transport)
     assert not transport.reads
-    assert await held.take(100_000) == bytes(100_000)
+    assert await held.read_exactly(100_000) == bytes(100_000)

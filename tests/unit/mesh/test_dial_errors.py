@@ -7,7 +7,7 @@ import ssl
 import pytest
 
 from appliance.common.errors import RemoteError
-from appliance.mesh.dialer import reason_of
+from appliance.mesh.dialer import describe_connection_error
 
 
 def _foreign() -> ssl.SSLCertVerificationError:
@@ -32,4 +32,4 @@ def _foreign() -> ssl.SSLCertVerificationError:
     ],
 )
 def test_each_cause_has_its_words(error: BaseException | None, reason: str) -> None:
-    assert reason_of(error, "b", "b.example").startswith(reason)
+    assert describe_connection_error(error, "b", "b.example").startswith(reason)

@@ -8,45 +8,45 @@ from appliance.mesh.limits import EvictingSet
 
 def test_the_oldest_of_a_full_group_gives_way() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2)
-    assert room.enter("a1", "a") == room.enter("b1", "b") == room.enter("a2", "a") == []
-    assert room.enter("a3", "a") == ["a1"]
+    assert room.add("a1", "a") == room.add("b1", "b") == room.add("a2", "a") == []
+    assert room.add("a3", "a") == ["a1"]
     assert list(room) == ["b1", "a2", "a3"]
 
 
 def test_the_oldest_of_all_gives_way_when_the_room_is_full() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("a1", "b1", "a2"):
-        room.enter(name, name[0])
-    assert room.enter("c1", "c") == ["a1"]
+        room.add(name, name[0])
+    assert room.add("c1", "c") == ["a1"]
     assert list(room) == ["b1", "a2", "c1"]
 
 
 def test_a_full_group_costs_no_other_group_a_place() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("b1", "a1", "a2"):
-        room.enter(name, name[0])
-    assert room.enter("a3", "a") == ["a1"]
+        room.add(name, name[0])
+    assert room.add("a3", "a") == ["a1"]
     assert list(room) == ["b1", "a2", "a3"]
 
 
 def test_sizes_count_and_a_guest_as_large_as_the_room_has_it_to_itself() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=10)
-    room.enter("first", "a", 4)
-    room.enter("second", "a", 4)
-    assert room.enter("third", "a", 5) == ["first"]
-    assert room.enter("greatest", "a", 99) == ["second", "third"]
+    room.add("first", "a", 4)
+    room.add("second", "a", 4)
+    assert room.add("third", "a", 5) == ["first"]
+    assert room.add("greatest", "a", 99) == ["second", "third"]
     assert list(room) == ["greatest"]
 
 
 def test_who_leaves_twice_or_enters_again_counts_once() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2)
-    room.enter("a1", "a")
-    room.enter("a1", "a")
-    room.enter("a2", "a")
+    room.add("a1", "a")
+    room.add("a1", "a")
+    room.add("a2", "a")
     assert len(room) == 2
-    room.leave("a1")
-    room.leave("a1")
-    assert room.enter("a3", "a") == []
+    room.discard("a1")
+    room.discard("a1")
+    assert room.add("a3", "a") == []
 
 
 @given(
@@ -61,12 +61,12 @@ def test_bounds_hold_and_nobody_is_shown_out_before_an_older_one(
     inside: dict[int, tuple[int, int]] = {}
     for guest, group, size, goes in visits:
         if goes:
-            room.leave(guest)
+            room.discard(guest)
             inside.pop(guest, None)
             continue
         inside.pop(guest, None)
         before = dict(inside)
-        shown_out = room.enter(guest, group, size)
+        shown_out = room.add(guest, group, size)
         for gone in shown_out:
             del inside[gone]
         inside[guest] = group, size

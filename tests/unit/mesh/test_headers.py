@@ -3,7 +3,7 @@
 import pytest
 
 from appliance.common.errors import RemoteError
-from appliance.mesh.headers import MessageHeaders, label_of, read_label
+from appliance.mesh.headers import MessageHeaders, build_headers, parse_headers
 from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
@@ -30,9 +30,9 @@ STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300))
     ],
 )
 def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: MessageHeaders) -> None:
-    assert label_of(message) == label
-    assert read_label({"Host": "node0", **label.headers}) == label
-    assert read_label({name.upper(): value for name, value in label.headers.items()}) == label
+    assert build_headers(message) == label
+    assert parse_headers({"Host": "node0", **label.headers}) == label
+    assert parse_headers({name.upper(): value for name, value in label.headers.items()}) == label
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: Mess
 )
 def test_other_headers_are_refused_and_not_quoted(headers: dict[str, str]) -> None:
     with pytest.raises(RemoteError, match="HTTP headers don't say what it is"):
-        read_label(headers)
+        parse_headers(headers)

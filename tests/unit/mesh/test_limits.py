@@ -12,8 +12,8 @@ import pytest
 from appliance.common.errors import RemoteError
 from appliance.mesh import client, server
 from appliance.mesh import listener as connection
-from appliance.mesh.headers import SHORT_MESSAGE_BYTES, MessageHeaders, label_of
-from appliance.mesh.limits import Limits
+from appliance.mesh.headers import MAX_SMALL_MESSAGE_BYTES, MessageHeaders, build_headers
+from appliance.mesh.limits import RateLimits
 from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
@@ -51,7 +51,7 @@ async def test_a_member_with_too_many_connections_loses_its_oldest(
 
 async def test_a_head_that_dribbles_is_cut(town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that begins well."""
-    monkeypatch.setattr(connection, "_KEEP_IDLE_S", 0.6)
+    monkeypatch.setattr(connection, "_KEEPALIVE_TIMEOUT_S", 0.6)
     tls = town.identity("node1").client_context()
     async with town.mesh("node0"):
         wire = await connect(port(town), tls)
@@ -68,7 +68,7 @@ async def test_a_head_that_dribbles_is_cut(town: Town, wires: list[Wire], monkey
 async def test_a_body_that_dribbles_is_cut(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(client, "_ANSWER_S", 0.4)
+    monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.4)
     tls = town.identity("node1").client_context()
     async with town.mesh("node0"):
         wire = await connect(port(town), tls)
@@ -101,7 +101,7 @@ async def test_requests_that_are_not_waited_for_are_bounded_in_memory(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A caller may send requests before their answers come; while they wait for their turn, reading stops."""
-    monkeypatch.setattr(server, "limits_of", lambda *_: Limits(0.01, 1.0, 1e9, 1e9))
+    monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(0.01, 1.0, 1e9, 1e9))
     tls = town.identity("node1").client_context()
     message = request(encode(SnapshotReply(1, bytes(500_000))), kind=SnapshotReply)
     async with town.mesh("node0"):
@@ -122,9 +122,9 @@ async def test_requests_that_are_not_waited_for_are_bounded_in_memory(
 async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server, "limits_of", lambda *_: Limits(20.0, 20.0, 1e9, 1e9))
-    monkeypatch.setattr("appliance.mesh.limits.PATIENCE_S", 0.5)
-    monkeypatch.setattr("appliance.mesh.limits.REFUSED_S", 0.3)
+    monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(20.0, 20.0, 1e9, 1e9))
+    monkeypatch.setattr("appliance.mesh.limits.GRACE_PERIOD_S", 0.5)
+    monkeypatch.setattr("appliance.mesh.limits.BAN_DURATION_S", 0.3)
     tls = town.identity("node1").client_context()
     async with town.mesh("node0") as node, town.mesh("node2") as other:
         wire = await connect(port(town), tls)
@@ -138,11 +138,11 @@ async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
         assert b" 429 " in answers[-1]
         assert spent > 0.5
         assert 20 < len(answers) < 30 + 20 * spent
-        assert node.held_back["node1"] > 0
+        assert node.throttled["node1"] > 0
         await wire.ended()
         other.send("node0", ResignRequest(2))
         await town.inboxes["node0"].holds(len(answers))
-        assert node.held_back.get("node2", 0) == 0
+        assert node.throttled.get("node2", 0) == 0
 
         async def heard_again() -> bool:
             again = await connect(port(town), tls)
@@ -160,7 +160,7 @@ async def test_who_sends_too_many_messages_waits_and_is_refused_in_the_end(
 async def test_who_sends_too_many_bytes_waits_also_with_what_is_refused(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "limits_of", lambda *_: Limits(1e6, 1e6, 4e6, 4e6))
+    monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(1e6, 1e6, 4e6, 4e6))
     tls = town.identity("node1").client_context()
     rubbish = request(b"\x81\xa4type\xa7Rubbish" + bytes(1_000_000), kind=SnapshotReply)
     async with town.mesh("node0"):
@@ -206,7 +206,7 @@ async def test_a_fault_of_ours_is_told_with_its_traceback_once(town: Town, caplo
     async with town.mesh("node0", wants=fails), town.mesh("node1") as sender:
         for term in range(3):
             sender.send("node0", ResignRequest(term))
-        await sender._links["node0"].drained()
+        await sender._clients["node0"].drained()
     assert sum(record.exc_info is not None for record in caplog.records) == 1
 
 
@@ -237,7 +237,7 @@ async def test_what_is_of_no_use_is_let_go_by_its_label(town: Town, caplog: pyte
 
     async with town.mesh("node0", wants=wants):
         for term, status in ((1, 204), (2, 204), (3, 400), (2, 204)):
-            assert await _post(town, label_of(signed(term)), signed(term)) == status
+            assert await _post(town, build_headers(signed(term)), signed(term)) == status
         assert await town.inboxes["node0"].holds(2) == [("node1", signed(2))] * 2
     assert asked == [("node1", MessageHeaders("Signed", term=term)) for term in (1, 2, 3, 2)]
     assert said(caplog, "node1: this term is long over") == 1
@@ -254,7 +254,9 @@ async def test_a_label_that_lies_is_refused_with_its_message(town: Town, caplog:
         ):
             assert await _post(town, label, sealed) == 400
         assert await _post(town, MessageHeaders("Sealed", key_id=bytes(32)), sealed) == 204
-        assert await _post(town, MessageHeaders("ResignWanted"), SnapshotReply(1, bytes(SHORT_MESSAGE_BYTES))) == 400
+        assert (
+            await _post(town, MessageHeaders("ResignWanted"), SnapshotReply(1, bytes(MAX_SMALL_MESSAGE_BYTES))) == 400
+        )
     assert town.inboxes["node0"].messages == [("node1", sealed)]
     assert said(caplog, "headers say another thing than the message") == 1
     assert said(caplog, "longer than its type can be") == 1
@@ -268,8 +270,8 @@ async def test_a_peer_that_takes_or_answers_nothing_costs_its_own_link_only(
     town: Town, monkeypatch: pytest.MonkeyPatch, reads: bool
 ) -> None:
     """It never answers, and reads nothing, or a little now and then; it is cut off by the time limit."""
-    monkeypatch.setattr(client, "_ANSWER_S", 0.3)
-    monkeypatch.setattr(client, "SLOWEST_BYTES_PER_S", 2 * 1024 * 1024)
+    monkeypatch.setattr(client, "_RESPONSE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(client, "MIN_BYTES_PER_S", 2 * 1024 * 1024)
     begun, over = asyncio.Event(), asyncio.Event()
     served: set[asyncio.Task[None] | None] = set()
 
@@ -295,14 +297,14 @@ async def test_a_peer_that_takes_or_answers_nothing_costs_its_own_link_only(
         start = time.monotonic()
         for _ in range(8):
             sender.broadcast(message)
-            await sender._links["node2"].drained()
+            await sender._clients["node2"].drained()
         await town.inboxes["node2"].holds(8)
         assert not sender.unreachable or set(sender.unreachable) == {"node1"}
         assert sender.lost["node2"] == 0
         await until(lambda: sender.unreachable.get("node1") == "it did not answer in time")
         assert time.monotonic() - start < 10
         # One message is on its way, one waits, and the rest has given way.
-        assert sender._links["node1"].dropped >= 1
+        assert sender._clients["node1"].dropped >= 1
         over.set()
         await until(lambda: not served)
 
@@ -311,10 +313,10 @@ async def test_a_peer_that_had_too_much_is_left_alone_for_a_while(
     town: Town, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Or each message would cost both sides a connection, to be refused again."""
-    monkeypatch.setattr(server, "limits_of", lambda *_: Limits(5.0, 5.0, 1e9, 1e9))
-    monkeypatch.setattr("appliance.mesh.limits.PATIENCE_S", 0.2)
-    monkeypatch.setattr("appliance.mesh.limits.REFUSED_S", 1.0)
-    monkeypatch.setattr(client, "REFUSED_S", 1.0)
+    monkeypatch.setattr(server, "compute_rate_limits", lambda *_: RateLimits(5.0, 5.0, 1e9, 1e9))
+    monkeypatch.setattr("appliance.mesh.limits.GRACE_PERIOD_S", 0.2)
+    monkeypatch.setattr("appliance.mesh.limits.BAN_DURATION_S", 1.0)
+    monkeypatch.setattr(client, "BAN_DURATION_S", 1.0)
     caplog.set_level(logging.DEBUG)
     async with town.mesh("node0") as node, town.mesh("node1") as sender:
         for term in range(20):
@@ -323,4 +325,4 @@ async def test_a_peer_that_had_too_much_is_left_alone_for_a_while(
         await until(lambda: "it had too many messages" in caplog.text)
         await until(lambda: not sender.unreachable)
         assert 1 <= sender.lost["node0"] <= 4, "each message was a connection"
-        assert node.held_back["node1"] >= 1
+        assert node.throttled["node1"] >= 1

@@ -43,7 +43,7 @@ async def test_a_handshake_comes_to_an_end_or_is_cut(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Silence, and a byte now and then."""
-    monkeypatch.setattr(listener, "PROVE_WITHIN_S", 0.4)
+    monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.4)
     async with town.mesh("node0"):
         start = time.monotonic()
         wires += [await connect(port(town)) for _ in range(5)]
@@ -59,7 +59,7 @@ async def test_a_stranger_with_a_certificate_of_the_authority_stays_unproven(
     town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is told that it is no member; one that does not ask is cut when the time to prove itself is over."""
-    monkeypatch.setattr(listener, "PROVE_WITHIN_S", 0.5)
+    monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.5)
     guest = town.identity("guest").client_context()
     async with town.mesh("node0"):
         asks = await connect(port(town), guest)
@@ -141,7 +141,7 @@ async def test_new_connections_use_the_newest_tls_settings(town: Town) -> None:
     ],
 )
 def test_a_source_is_what_one_caller_cannot_choose(one: str, other: str, same: bool) -> None:
-    assert (listener._source_of(one) == listener._source_of(other)) is same
+    assert (listener._rate_limit_key(one) == listener._rate_limit_key(other)) is same
 
 
 async def test_a_host_name_is_listened_to_on_all_its_addresses(town: Town) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from appliance.common.errors import DiskFullError
 from appliance.mesh import server
-from appliance.mesh.server import Body, Spool
+from appliance.mesh.server import BodyBuffer, Spool
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, ResignRequest
 from appliance.storage.temp_files import SpoolFile
 from tests.unit.mesh.loopback_cluster import Town, until
@@ -22,7 +22,7 @@ class Buffer(bytearray):
 
 @pytest.fixture(autouse=True)
 def _short_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "LONG_BYTES", LONG)
+    monkeypatch.setattr(server, "SPOOL_THRESHOLD_BYTES", LONG)
 
 
 def spool_in(folder: Path) -> Spool:
@@ -39,7 +39,7 @@ async def test_a_long_message_goes_into_a_file_and_a_short_one_into_memory(
     tmp_path: Path, length: int, files: int
 ) -> None:
     content = bytes(number % 251 for number in range(length))
-    arriving = Body(length, spool_in(tmp_path))
+    arriving = BodyBuffer(length, spool_in(tmp_path))
     for start in range(0, length, 1000):
         await arriving.write(content[start : start + 1000])
     held = arriving.content()
@@ -50,7 +50,7 @@ async def test_a_long_message_goes_into_a_file_and_a_short_one_into_memory(
 
 
 async def test_without_a_spool_it_stays_in_memory(tmp_path: Path) -> None:
-    arriving = Body(LONG, None)
+    arriving = BodyBuffer(LONG, None)
     await arriving.write(bytes(LONG))
     assert arriving.content() == bytes(LONG)
     assert mapped(tmp_path) == 0

@@ -14,7 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Member
 from appliance.mesh.headers import MessageHeaders
 from appliance.mesh.mesh import HttpMesh
-from appliance.mesh.peer_streams import RETURNS
+from appliance.mesh.peer_streams import DUPLICATE_THRESHOLD
 from appliance.pki.authority import Authority
 from appliance.pki.trust_store import revoke
 from appliance.protocol.base import wire_tag
@@ -238,8 +238,8 @@ async def test_a_peer_that_left_is_neither_sent_to_nor_heard(town: Town) -> None
 
 async def test_a_revoked_node_is_told_so_and_nothing_else(town: Town) -> None:
     ours, revoked = town.identity("node0"), town.identity("node1")
-    found = revoke(town.authority, [revoked.serial], ours.trust.lists[0])
-    ours.rely_on(ours.trust.newer(found.der), town.folder / "trust.pem")
+    found = revoke(town.authority, [revoked.serial], ours.trust.crls[0])
+    ours.use_trust_store(ours.trust.with_crl(found.der), town.folder / "trust.pem")
     async with town.mesh("node0", ours) as sender, town.mesh("node1", revoked):
         for message in (ResignRequest(1), Revocations(found.der), ResignRequest(2)):
             sender.send("node1", message)
@@ -252,12 +252,19 @@ async def test_a_revoked_node_is_told_so_and_nothing_else(town: Town) -> None:
 async def test_a_node_that_runs_twice_is_told_so_and_so_are_its_peers(town: Town) -> None:
     """Somebody copied its folder. A node that starts again, or whose connection broke, is no such node."""
     async with town.mesh("node0") as peer:
-        for _ in range(2 * RETURNS):
+        for _ in range(2 * DUPLICATE_THRESHOLD):
             async with town.mesh("node1") as again:
                 await until(lambda again=again: "node0" in again.protocols)  # type: ignore[misc]
-                assert not again.twins
-        assert not peer.twins
+                assert not again.duplicate_identities
+        assert not peer.duplicate_identities
         elsewhere = {**town.members, "node1": Member(host="127.0.0.1", mesh_port=free_ports())}
         copy = HttpMesh("node1", elsewhere, town.identity("node1"), max_message_bytes=LIMIT, on_message=Inbox())
         async with town.mesh("node1") as true, copy:
-            await until(lambda: list(peer.twins) == list(true.twins) == list(copy.twins) == ["node1"])
+            await until(
+                lambda: (
+                    list(peer.duplicate_identities)
+                    == list(true.duplicate_identities)
+                    == list(copy.duplicate_identities)
+                    == ["node1"]
+                )
+            )

@@ -5,9 +5,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.common.ids import Monotonic
-from appliance.mesh.limits import PATIENCE_S, REFUSED_S, KeyedRateLimiter, Limits, PeerQuota, TokenBucket, limits_of
+from appliance.mesh.limits import (
+    BAN_DURATION_S,
+    GRACE_PERIOD_S,
+    KeyedRateLimiter,
+    PeerQuota,
+    RateLimits,
+    TokenBucket,
+    compute_rate_limits,
+)
 
-LIMITS = Limits(messages_per_s=10.0, messages_at_once=20.0, bytes_per_s=1000.0, bytes_at_once=5000.0)
+LIMITS = RateLimits(messages_per_s=10.0, messages_at_once=20.0, bytes_per_s=1000.0, bytes_at_once=5000.0)
 MIB = 1024 * 1024
 
 
@@ -46,14 +54,14 @@ def test_messages_and_bytes_are_both_counted() -> None:
 
 def test_who_goes_on_is_refused_for_a_while_and_then_heard_again() -> None:
     allowance, now, wait_s = PeerQuota(LIMITS, at(0)), 0.0, 0.0
-    while not allowance.refused_s(at(now)):
+    while not allowance.ban_remaining_s(at(now)):
         now += wait_s
         assert now < 60
         wait_s = allowance.spend(3000, at(now))
-    assert now >= PATIENCE_S
-    assert allowance.refused_s(at(now)) == REFUSED_S
-    assert allowance.refused_s(at(now + REFUSED_S)) == 0
-    assert allowance.spend(1, at(now + REFUSED_S)) == 0.0
+    assert now >= GRACE_PERIOD_S
+    assert allowance.ban_remaining_s(at(now)) == BAN_DURATION_S
+    assert allowance.ban_remaining_s(at(now + BAN_DURATION_S)) == 0
+    assert allowance.spend(1, at(now + BAN_DURATION_S)) == 0.0
 
 
 def test_a_great_burst_is_no_flood() -> None:
@@ -63,14 +71,14 @@ def test_a_great_burst_is_no_flood() -> None:
         now += allowance.spend(18_000, at(now))
         now += 10.0
         assert allowance.spend(1, at(now)) == 0.0
-        assert not allowance.refused_s(at(now))
+        assert not allowance.ban_remaining_s(at(now))
 
 
 @pytest.mark.parametrize("members", [3, 5, 50])
 @pytest.mark.parametrize("model", [1_600_000, 60 * MIB])
 def test_an_honest_round_never_waits(members: int, model: int) -> None:
     """All that one peer may have to send in a round at once: models for or of all, its own two, and small talk."""
-    allowance = PeerQuota(limits_of(members, 64 * MIB), at(0))
+    allowance = PeerQuota(compute_rate_limits(members, 64 * MIB), at(0))
     for round_ in range(60):
         now = at(round_ * max(1.0, model * (members + 2) / (64 * MIB)))  # as fast as half a gigabit a second allows
         for _ in range(members + 2):
@@ -80,7 +88,7 @@ def test_an_honest_round_never_waits(members: int, model: int) -> None:
 
 
 def test_small_limits_leave_room_for_quick_rounds_too() -> None:
-    allowance = PeerQuota(limits_of(5, 2 * MIB), at(0))
+    allowance = PeerQuota(compute_rate_limits(5, 2 * MIB), at(0))
     for second in range(60):
         for _ in range(7):
             assert allowance.spend(2 * MIB, at(second)) == 0.0
@@ -88,15 +96,15 @@ def test_small_limits_leave_room_for_quick_rounds_too() -> None:
 
 def test_a_turnstile_lets_each_source_through_at_its_own_rate() -> None:
     turnstile = KeyedRateLimiter(1.0, 3.0)
-    assert [turnstile.admits("a", at(0)) for _ in range(4)] == [True, True, True, False]
-    assert turnstile.admits("b", at(0))
-    assert not turnstile.admits("a", at(0.9))
-    assert turnstile.admits("a", at(1.0))
+    assert [turnstile.allow("a", at(0)) for _ in range(4)] == [True, True, True, False]
+    assert turnstile.allow("b", at(0))
+    assert not turnstile.allow("a", at(0.9))
+    assert turnstile.allow("a", at(1.0))
 
 
 def test_a_turnstile_forgets_who_was_away_longest() -> None:
     turnstile = KeyedRateLimiter(0.001, 1.0)
     for number in range(5000):
-        assert turnstile.admits(number, at(0))
-    assert turnstile.admits(0, at(1))
-    assert not turnstile.admits(4999, at(1))
+        assert turnstile.allow(number, at(0))
+    assert turnstile.allow(0, at(1))
+    assert not turnstile.allow(4999, at(1))

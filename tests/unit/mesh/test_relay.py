@@ -10,7 +10,7 @@ from appliance.common.settings import Member
 from appliance.mesh import relay
 from appliance.mesh.mesh import HttpMesh
 from appliance.mesh.relay import BufferedConnection
-from appliance.pki.identity import PASS
+from appliance.pki.identity import ALPN_RELAY
 from appliance.protocol.messages import ResignRequest, SnapshotReply
 from tests.ports import free_ports
 from tests.unit.mesh.loopback_cluster import LIMIT, Town, until
@@ -37,8 +37,8 @@ async def test_a_closed_site_is_asked_to_dial(town: Town) -> None:
     async with meshes(town, "node1") as found:
         open_one, closed = found["node0"], found["node1"]
         await until(lambda: lanes(open_one, "node1") == 2)
-        assert open_one.ways == {"node1": "it dials us", "node2": "direct"}
-        assert closed.ways == {"node0": "direct", "node2": "direct"}
+        assert open_one.routes == {"node1": "it dials us", "node2": "direct"}
+        assert closed.routes == {"node0": "direct", "node2": "direct"}
         for message in (ResignRequest(1), LARGE):
             open_one.send("node1", message)
             closed.send("node0", message)
@@ -51,10 +51,10 @@ async def test_a_relayed_connection_can_be_aborted(town: Town) -> None:
     """asyncio aborts TLS inside TLS in one way before Python 3.11.8 and 3.12.2, and in another since."""
     async with meshes(town, "node1", "node2") as found:
         await until(lambda: lanes(found["node1"], "node2") == lanes(found["node2"], "node1") == 2)
-        ours, theirs = found["node1"].lanes._pairs["node2"].lanes, found["node2"].lanes._pairs["node1"].lanes
+        ours, theirs = found["node1"].streams._peers["node2"].streams, found["node2"].streams._peers["node1"].streams
         seen_by_peer = theirs[0]
-        ours[0].end()
-        await until(lambda: seen_by_peer not in found["node2"].lanes._pairs["node1"].lanes)
+        ours[0].abort()
+        await until(lambda: seen_by_peer not in found["node2"].streams._peers["node1"].streams)
 
 
 async def test_two_closed_sites_meet_through_a_third_member(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,8 +71,8 @@ async def test_two_closed_sites_meet_through_a_third_member(town: Town, monkeypa
         one, other = found["node1"], found["node2"]
         consensus = Consensus(other)
         await until(lambda: lanes(one, "node2") == lanes(other, "node1") == 2)
-        assert (one.ways["node2"], other.ways["node1"]) == ("through node0", "through node0")
-        one.lanes.send("node2", b"something private")
+        assert (one.routes["node2"], other.routes["node1"]) == ("through node0", "through node0")
+        one.streams.send("node2", b"something private")
         await until(lambda: ("node1", b"something private") in consensus.heard)
         one.send("node2", LARGE)
         other.send("node1", LARGE)
@@ -89,7 +89,7 @@ async def test_a_ticket_that_is_wrong_or_comes_twice_ends_its_connection(
     town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = town.identity("node1").client_context()
-    tls.set_alpn_protocols([PASS])
+    tls.set_alpn_protocols([ALPN_RELAY])
 
     async def bring(ticket: bytes) -> Wire:
         wires.append(await connect(port(town), tls))
@@ -98,8 +98,8 @@ async def test_a_ticket_that_is_wrong_or_comes_twice_ends_its_connection(
 
     async with town.mesh("node0") as node:
         answer: asyncio.Future[BufferedConnection] = asyncio.get_running_loop().create_future()
-        node.lanes.ways._wanted[bytes(16)] = "node1", answer
-        node.lanes.ways._wanted[b"of another peer."] = "node2", asyncio.get_running_loop().create_future()
+        node.streams.relay._pending_tickets[bytes(16)] = "node1", answer
+        node.streams.relay._pending_tickets[b"of another peer."] = "node2", asyncio.get_running_loop().create_future()
         for wrong in (b"x" * 16, b"of another peer."):
             await (await bring(wrong)).ended()
         right = await bring(bytes(16))
@@ -113,10 +113,10 @@ async def test_a_ticket_that_is_wrong_or_comes_twice_ends_its_connection(
 async def test_nobody_has_more_passed_on_than_its_share(
     town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "_EACH", 2)
-    monkeypatch.setattr(relay, "ANSWER_WITHIN_S", 0.5)
+    monkeypatch.setattr(relay, "_MAX_PER_MEMBER", 2)
+    monkeypatch.setattr(relay, "DIAL_BACK_TIMEOUT_S", 0.5)
     tls = town.identity("node1").client_context()
-    tls.set_alpn_protocols([PASS])
+    tls.set_alpn_protocols([ALPN_RELAY])
     async with meshes(town, "node2") as found:
         await until(lambda: lanes(found["node0"], "node2") == 2)
         for number in range(4):
@@ -124,4 +124,4 @@ async def test_nobody_has_more_passed_on_than_its_share(
             wires[-1].writer.write(bytes([number]) * 16 + b"\x05node2")
         await until(lambda: said(caplog, "node1: wants more passed on than") == 1)
         await asyncio.gather(*(wire.ended() for wire in wires))  # nobody shook hands inside
-        assert found["node0"].lanes.ways._passed_on.total() == 0
+        assert found["node0"].streams.relay._relayed_count.total() == 0

@@ -4,15 +4,23 @@ import msgspec
 import pytest
 
 from appliance.common.errors import RemoteError
-from appliance.mesh.stream import FRAME_BYTES, FrameKind, FrameReader, Hello, frame, read_hello, read_names
+from appliance.mesh.stream import (
+    MAX_FRAME_BYTES,
+    FrameKind,
+    FrameReader,
+    Hello,
+    decode_hello,
+    decode_keepalive,
+    encode_frame,
+)
 
 STREAM = (
-    frame(FrameKind.HELLO, b"hello")
-    + frame(FrameKind.ALIVE)
-    + frame(FrameKind.CONSENSUS, bytes(1000))
+    encode_frame(FrameKind.HELLO, b"hello")
+    + encode_frame(FrameKind.KEEPALIVE)
+    + encode_frame(FrameKind.CONSENSUS, bytes(1000))
     + b"\0\0\0\2\xffx"
 )
-FRAMES = [(FrameKind.HELLO, b"hello"), (FrameKind.ALIVE, b""), (FrameKind.CONSENSUS, bytes(1000)), (255, b"x")]
+FRAMES = [(FrameKind.HELLO, b"hello"), (FrameKind.KEEPALIVE, b""), (FrameKind.CONSENSUS, bytes(1000)), (255, b"x")]
 
 
 @pytest.mark.parametrize("size", [1, 3, 7, 1000, len(STREAM)])
@@ -23,11 +31,11 @@ def test_frames_come_out_whole_however_they_come_in(size: int) -> None:
 
 
 def test_the_longest_frame_and_one_byte_more() -> None:
-    longest = frame(FrameKind.CONSENSUS, bytes(FRAME_BYTES - 1))
-    assert [len(content) for _, content in FrameReader().feed(longest)] == [FRAME_BYTES - 1]
+    longest = encode_frame(FrameKind.CONSENSUS, bytes(MAX_FRAME_BYTES - 1))
+    assert [len(content) for _, content in FrameReader().feed(longest)] == [MAX_FRAME_BYTES - 1]
     with pytest.raises(ValueError, match="at most"):
-        frame(FrameKind.CONSENSUS, bytes(FRAME_BYTES))
-    for length in (0, FRAME_BYTES + 1, 2**32 - 1):
+        encode_frame(FrameKind.CONSENSUS, bytes(MAX_FRAME_BYTES))
+    for length in (0, MAX_FRAME_BYTES + 1, 2**32 - 1):
         with pytest.raises(RemoteError, match="empty or too long"):
             list(FrameReader().feed(length.to_bytes(4)))
 
@@ -38,9 +46,9 @@ def test_a_node_of_version_0_1_is_told_from_one_that_errs() -> None:
 
 
 def test_a_later_version_may_say_more_in_its_hello() -> None:
-    assert read_hello(msgspec.msgpack.encode([7, b"12345678", 1, "demo", "more"])) == Hello(7, b"12345678", 1, "demo")
+    assert decode_hello(msgspec.msgpack.encode([7, b"12345678", 1, "demo", "more"])) == Hello(7, b"12345678", 1, "demo")
     for bad in (b"", b"\xff", [], [1, b"short", 0], [1, b"12345678", 2], [-1, b"12345678", 0]):
         with pytest.raises(RemoteError, match="something else than its protocol"):
-            read_hello(bad if isinstance(bad, bytes) else msgspec.msgpack.encode(bad))
+            decode_hello(bad if isinstance(bad, bytes) else msgspec.msgpack.encode(bad))
     with pytest.raises(RemoteError, match="can't be read"):
-        read_names(msgspec.msgpack.encode(["Not a name"]))
+        decode_keepalive(msgspec.msgpack.encode(["Not a name"]))

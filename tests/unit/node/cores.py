@@ -10,7 +10,7 @@ from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Aggregation, Consensus, Models, Rounds
 from appliance.common.study import Study
 from appliance.exchange.sealed import actions as sealed
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.node.core import NodeCore
 from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
@@ -52,17 +52,17 @@ def new_core(
         consensus=Consensus(period_s=period_s),
         key_rounds=100,
         term=term,
-        kept=None,
+        pending_update=None,
         stored=stored,
         now=START,
-        joins=joins,
+        is_joining=joins,
         models=models,
-        accepts_all=accepts_all,
+        auto_approve=accepts_all,
     )
     if study is not None:
-        core.entries_committed([ask(StartStudy(study, FIRST), "node0")], START)
+        core.on_entries_committed([ask(StartStudy(study, FIRST), "node0")], START)
         approval = SetApproval(study.name, study.digest, approves=True)
-        core.entries_committed([ask(approval, f"node{index}") for index in range(1, members)], START)
+        core.on_entries_committed([ask(approval, f"node{index}") for index in range(1, members)], START)
     return core
 
 
@@ -86,20 +86,18 @@ def commit(committed: GlobalModel, term: int = 1) -> Entry:
 
 def lead(core: NodeCore, term: int = 1) -> list[do.Action]:
     """Let node0 lead a term."""
-    core.role_changed(Role.LEADER, term, "node0", START)
-    return core.entries_committed([first_entry(term)], START)
+    core.on_role_changed(Role.LEADER, term, "node0", START)
+    return core.on_entries_committed([first_entry(term)], START)
 
 
 def follow(core: NodeCore, leader: NodeName = "node1", term: int = 1) -> None:
     """Let node0 follow."""
-    core.role_changed(Role.FOLLOWER, term, leader, START)
+    core.on_role_changed(Role.FOLLOWER, term, leader, START)
 
 
 def opened(actions: list[do.Action]) -> list[tuple[Round, Digest]]:
     """Return the rounds that a leader opens, and on what."""
-    return [
-        (action.agenda.round, action.agenda.base) for action in actions if isinstance(action, sealed.StartCollecting)
-    ]
+    return [(action.plan.round, action.plan.base) for action in actions if isinstance(action, sealed.StartCollecting)]
 
 
 def removed(actions: list[do.Action]) -> set[Digest]:
@@ -138,17 +136,17 @@ def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
 def leading_from(core: NodeCore, newest: int, judged: Metrics | None = None) -> None:
     """Have node0 lead term 2, with round ``newest + 1`` open."""
     for round_ in range(newest + 1):
-        core.model_stored(model(round_).digest, START)
-        core.entries_committed([commit(model(round_, judged=judged))], START)
+        core.on_model_stored(model(round_).digest, START)
+        core.on_entries_committed([commit(model(round_, judged=judged))], START)
     lead(core, 2)
-    core.aggregator.key_ready(2, bytes(32), bytes(256), START)
+    core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)
     assert core.aggregator.phase is AggregatorPhase.COLLECTING
 
 
 def close_round(core: NodeCore, accuracy: float, proposed: GlobalModel = DROPPED) -> list[do.Action]:
     """Have the leader of term 2 aggregate round 3; its base is found to have this accuracy."""
-    core.aggregator.take(sealed.TokenKeyMade(bytes(256)), START, of=(2, 3))
-    core.aggregator.take(OpenedUpdate(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
+    core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
+    core.aggregator.on_collector_event(UpdateDecrypted(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
     made = AggregationResult(proposed.digest, Metrics(accuracy, 1.0, 10))
-    core.model_stored(made.digest, START)
-    return list(core.aggregator.aggregated(2, 3, made, START))
+    core.on_model_stored(made.digest, START)
+    return list(core.aggregator.on_aggregated(2, 3, made, START))

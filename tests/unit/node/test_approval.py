@@ -21,15 +21,15 @@ def _core(*decisions: SetApproval, accepts_all: bool = False) -> NodeCore:
     core = new_core(study=None, stored=frozenset({FIRST.digest}), accepts_all=accepts_all)
     follow(core)
     others = [ask(StartStudy(STUDY, FIRST), "node1"), ask(APPROVED, "node2")]
-    core.entries_committed([*others, *(ask(decision, "node0") for decision in decisions), commit(model(0))], START)
+    core.on_entries_committed([*others, *(ask(decision, "node0") for decision in decisions), commit(model(0))], START)
     return core
 
 
 def _open(core: NodeCore) -> list[do.Action]:
-    core.leader_said(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
+    core.on_leader_statement(LeaderKeyAnnouncement("c", "node1", 1, bytes(32), bytes(256)), START, with_body=False)
     sealed = SealingParameters(bytes(256), deliver=True, encoding="float32")
     opening = RoundAnnouncement("c", "node1", 1, 1, 0, FIRST.digest, "digits", bytes(32), 0, 3, 2, 8.0, sealed)
-    return core.leader_said(opening, START, with_body=False)
+    return core.on_leader_statement(opening, START, with_body=False)
 
 
 def _trains(actions: list[do.Action]) -> bool:
@@ -42,22 +42,22 @@ def test_it_takes_no_part_and_says_why(decisions: list[SetApproval], has: str) -
     actions = _open(core)
     assert do.SendToLeader("node1", ABSENT) in actions
     assert not any(isinstance(action, do.Train | sealed.RequestToken) for action in actions)
-    assert core.participant.step is ParticipantPhase.EXCLUDED
-    assert core.participant.waiting.reason.startswith(f"not taking part: this site {has} the study digits")
+    assert core.participant.phase is ParticipantPhase.EXCLUDED
+    assert core.participant.wait_reason.reason.startswith(f"not taking part: this site {has} the study digits")
 
 
 def test_it_takes_part_as_soon_as_its_operator_approves() -> None:
     core = _core()
     _open(core)
-    assert _trains(core.entries_committed([ask(APPROVED, "node0")], START))
+    assert _trains(core.on_entries_committed([ask(APPROVED, "node0")], START))
 
 
 def test_a_training_ends_as_soon_as_its_operator_withdraws_the_approval() -> None:
     core = _core(APPROVED)
     assert _trains(_open(core))
-    actions = core.entries_committed([ask(REFUSED, "node0")], START)
+    actions = core.on_entries_committed([ask(REFUSED, "node0")], START)
     assert do.StopTraining() in actions
-    core.participant.training_stopped(START)
+    core.participant.on_training_stopped(START)
     assert not _trains(_open(core))
 
 
@@ -72,7 +72,7 @@ def test_it_leads_all_the_same() -> None:
     """To average the others' updates takes no approval: the leader reads no data."""
     core = _core(REFUSED)
     lead(core, 2)
-    assert opened([*core.aggregator.key_ready(2, bytes(32), bytes(256), START)]) == [(1, FIRST.digest)]
+    assert opened([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [(1, FIRST.digest)]
 
 
 # --- the policy "all" -------------------------------------------------------------------------------------------------
@@ -87,12 +87,12 @@ def test_a_site_that_accepts_all_asks_the_leader_to_commit_its_approval() -> Non
     core = _core(accepts_all=True)
     [asked] = _asked(core)
     assert asked.change == APPROVED
-    core.entries_committed([ask(asked.change, "node0")], START)
+    core.on_entries_committed([ask(asked.change, "node0")], START)
     assert _asked(core, Monotonic(START + 100.0)) == []
     assert _trains(_open(core))
 
 
 def test_it_does_not_ask_while_nobody_leads() -> None:
     core = _core(accepts_all=True)
-    core.role_changed(core.role, 2, None, START)
+    core.on_role_changed(core.role, 2, None, START)
     assert _asked(core) == []

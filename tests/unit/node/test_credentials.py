@@ -11,14 +11,14 @@ import pytest
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Identity
-from appliance.node.credentials import LOOK_EVERY_S, SAY_EVERY_S, Credentials
+from appliance.node.credentials import CRL_BROADCAST_INTERVAL_S, POLL_INTERVAL_S, Credentials
 from appliance.pki.authority import NODE_LIFETIME, Authority
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore, revoke
 from tests.unit.pki.identities import write_identity
 
 AUTHORITY = Authority.create("c")
-[FIRST] = TrustStore.of(AUTHORITY).lists
+[FIRST] = TrustStore.from_authority(AUTHORITY).crls
 
 
 class Bench:
@@ -38,7 +38,7 @@ class Bench:
             mended=lambda area: self.faults.pop(area, None),
         )
         identity = NodeIdentity.load(self.files, "node0")
-        return Credentials(self.files, identity, self.folder / "trust.pem", cast(Any, errands), changed=self._changed)
+        return Credentials(self.files, identity, self.folder / "trust.pem", cast(Any, errands), on_change=self._changed)
 
     def _changed(self) -> None:
         """Have TLS take what is in force, as the mesh does."""
@@ -47,7 +47,7 @@ class Bench:
 
     def look(self, times: int = 3) -> None:
         for _ in range(times):
-            self.now += LOOK_EVERY_S
+            self.now += POLL_INTERVAL_S
             self.credentials.tick(Monotonic(self.now))
 
     def renewed(self) -> Identity:
@@ -88,7 +88,7 @@ def test_a_list_is_in_force_while_half_of_a_pair_lies_there(bench: Bench) -> Non
     shutil.copy(bench.renewed().private_key, bench.files.private_key)
     bench.look()
     assert "does not belong to the certificate" in bench.faults["certificate"]
-    assert bench.credentials.take_list(revoke(AUTHORITY, [5], FIRST).der)
+    assert bench.credentials.install_crl(revoke(AUTHORITY, [5], FIRST).der)
     assert bench.credentials.trust.revoked == {5}
     assert bench.changes == 1
 
@@ -98,10 +98,10 @@ def test_a_list_that_the_disk_can_not_take_is_taken_when_it_comes_again(bench: B
     store.unlink()
     store.mkdir()
     with pytest.raises(StateError):
-        bench.credentials.take_list(news)
+        bench.credentials.install_crl(news)
     assert not bench.credentials.trust.revoked
     store.rmdir()
-    assert bench.credentials.take_list(news)
+    assert bench.credentials.install_crl(news)
     assert bench.credentials.trust.revoked == {5}
 
 
@@ -142,18 +142,18 @@ def test_a_file_that_is_gone_for_a_moment_changes_nothing(bench: Bench) -> None:
 def test_a_list_is_kept_and_an_older_one_changes_nothing(bench: Bench) -> None:
     first = revoke(AUTHORITY, [5], FIRST)
     second = revoke(AUTHORITY, [6], first)
-    assert bench.credentials.take_list(second.pem)
-    assert not bench.credentials.take_list(first.der)
-    assert not bench.credentials.take_list(second.der)
+    assert bench.credentials.install_crl(second.pem)
+    assert not bench.credentials.install_crl(first.der)
+    assert not bench.credentials.install_crl(second.der)
     assert bench.changes == 1
     again = bench.start()
-    assert again.trust.lists == (second,)
+    assert again.trust.crls == (second,)
     assert bench.credentials.identity.serial not in again.trust.revoked
 
 
 def test_another_authoritys_list_is_refused(bench: Bench) -> None:
     with pytest.raises(RemoteError, match="not signed"):
-        bench.credentials.take_list(revoke(Authority.create("c"), [5]).der)
+        bench.credentials.install_crl(revoke(Authority.create("c"), [5]).der)
     assert bench.changes == 0
 
 
@@ -164,7 +164,7 @@ def test_a_damaged_list_on_disk_is_named(bench: Bench) -> None:
 
 
 def test_a_node_whose_own_certificate_is_revoked_says_so_until_it_has_another(bench: Bench) -> None:
-    bench.credentials.take_list(revoke(AUTHORITY, [bench.credentials.identity.serial], FIRST).der)
+    bench.credentials.install_crl(revoke(AUTHORITY, [bench.credentials.identity.serial], FIRST).der)
     assert "is revoked" in bench.faults["certificate"]
     fresh = bench.renewed()
     shutil.copy(fresh.private_key, bench.files.private_key)
@@ -175,10 +175,10 @@ def test_a_node_whose_own_certificate_is_revoked_says_so_until_it_has_another(be
 
 def test_the_list_is_said_again_each_minute(bench: Bench) -> None:
     assert not bench.credentials.tick(Monotonic(bench.now))
-    bench.credentials.take_list(revoke(AUTHORITY, [5], FIRST).der)
+    bench.credentials.install_crl(revoke(AUTHORITY, [5], FIRST).der)
     assert bench.credentials.tick(Monotonic(bench.now + 1.0))
     assert not bench.credentials.tick(Monotonic(bench.now + 2.0))
-    assert bench.credentials.tick(Monotonic(bench.now + 1.0 + SAY_EVERY_S))
+    assert bench.credentials.tick(Monotonic(bench.now + 1.0 + CRL_BROADCAST_INTERVAL_S))
 
 
 @pytest.mark.parametrize(("days", "warns"), [(29, True), (31, False)])

@@ -2,20 +2,20 @@
 
 import msgspec
 
-from appliance.node.monitoring.history import MAX_ELECTIONS, Elections
+from appliance.node.monitoring.history import MAX_ELECTIONS, ElectionHistory
 
 
-def _seen(elections: Elections) -> list[tuple[object, ...]]:
+def _seen(elections: ElectionHistory) -> list[tuple[object, ...]]:
     changes = msgspec.json.decode(elections.encode())
     return [(change["at"], change["term"], change["node"], change["from"], change["to"]) for change in changes]
 
 
 def test_nothing_seen_is_an_empty_array() -> None:
-    assert Elections("node0").encode() == b"[]"
+    assert ElectionHistory("node0").encode() == b"[]"
 
 
 def test_its_own_changes_as_they_happen() -> None:
-    elections = Elections("node0")
+    elections = ElectionHistory("node0")
     elections.observe("follower", 0, None, 1.0)
     elections.observe("candidate", 1, None, 2.0)
     elections.observe("leader", 1, "node0", 3.0)
@@ -30,7 +30,7 @@ def test_its_own_changes_as_they_happen() -> None:
 
 
 def test_other_nodes_changes_as_consensus_tells_them() -> None:
-    elections = Elections("node0")
+    elections = ElectionHistory("node0")
     elections.observe("follower", 1, "node1", 1.0)
     elections.observe("follower", 2, None, 2.0)
     elections.observe("follower", 2, "node2", 3.0)
@@ -42,14 +42,14 @@ def test_other_nodes_changes_as_consensus_tells_them() -> None:
 
 
 def test_the_same_leader_again_is_no_change() -> None:
-    elections = Elections("node0")
+    elections = ElectionHistory("node0")
     for term, leader in ((1, "node1"), (2, None), (3, "node1")):
         elections.observe("follower", term, leader, float(term))
     assert len(_seen(elections)) == 1
 
 
 def test_only_the_last_thousand_stay() -> None:
-    elections = Elections("node0")
+    elections = ElectionHistory("node0")
     for term in range(MAX_ELECTIONS):
         elections.observe("candidate" if term % 2 == 0 else "follower", term, None, float(term))
     elections.observe("leader", MAX_ELECTIONS, "node0", 0.5)

@@ -14,7 +14,7 @@ from appliance.common.settings import Delivery
 from appliance.common.study import Study
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header, format_header
 from appliance.crypto.envelope.padding import padded_length
-from appliance.exchange.sealed.anonymous_routing import VISITS
+from appliance.exchange.sealed.anonymous_routing import MAX_VISITS
 from appliance.node.handlers.sealed import EnvelopeSender
 from appliance.protocol.messages import EnvelopeMessage, MeshMessage, RelayedEnvelope
 
@@ -82,7 +82,7 @@ async def test_dead_relays_are_not_chosen() -> None:
 async def test_an_envelope_that_a_dead_relay_does_not_take_goes_another_way() -> None:
     place = Place()
     for number in range(50):
-        place.outbound.hand_on(RelayedEnvelope(envelope(number).envelope))
+        place.outbound.forward(RelayedEnvelope(envelope(number).envelope))
         tried: list[NodeName] = []
         while isinstance(place.sent[-1][1], RelayedEnvelope):
             tried.append(place.sent[-1][0])
@@ -104,7 +104,7 @@ async def test_an_envelope_that_was_not_taken_and_has_no_leader_any_more_is_drop
 async def test_in_broadcast_the_stem_ends_with_a_broadcast() -> None:
     place = Place(mode="broadcast")
     for number in range(50):
-        place.outbound.hand_on(RelayedEnvelope(envelope(number).envelope))
+        place.outbound.forward(RelayedEnvelope(envelope(number).envelope))
     assert place.to_all
     assert {type(message) for message in place.to_all} == {EnvelopeMessage}
 
@@ -117,14 +117,14 @@ async def test_a_leader_keeps_its_own_update() -> None:
 
 async def test_what_is_handed_to_the_leader_has_arrived() -> None:
     place = Place(node="node0")
-    place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
+    place.outbound.forward(RelayedEnvelope(envelope().envelope))
     assert place.sent == [("node0", envelope())]
 
 
 async def test_what_is_for_another_leader_is_dropped() -> None:
     place = Place()
     await place.send_update(envelope(key=bytes(32)))
-    place.outbound.hand_on(RelayedEnvelope(envelope(key=bytes(32)).envelope))
+    place.outbound.forward(RelayedEnvelope(envelope(key=bytes(32)).envelope))
     place.core.participant.announcement = None
     await place.send_update(envelope())
     assert not place.sent
@@ -143,9 +143,9 @@ def test_only_envelopes_for_the_leader_are_handed_on() -> None:
     for kind in (EnvelopeKind.TO_PARTICIPANT, EnvelopeKind.PROPOSED):
         header = Header(kind, 3, 7, KEY, bytes(SALT_BYTES), b"" if kind is EnvelopeKind.PROPOSED else b"w" * 256)
         with pytest.raises(RemoteError, match="not for the leader"):
-            place.outbound.hand_on(RelayedEnvelope(memoryview(format_header(header))))
+            place.outbound.forward(RelayedEnvelope(memoryview(format_header(header))))
     with pytest.raises(RemoteError, match="cut short"):
-        place.outbound.hand_on(RelayedEnvelope(memoryview(b"p2pE")))
+        place.outbound.forward(RelayedEnvelope(memoryview(b"p2pE")))
     assert not place.sent
 
 
@@ -154,27 +154,27 @@ def test_a_request_for_a_model_is_not_handed_on() -> None:
     place = Place()
     short = envelope().envelope[: padded_length(0) + 2000]
     with pytest.raises(RemoteError, match="passes on something that is not an update"):
-        place.outbound.hand_on(RelayedEnvelope(short))
+        place.outbound.forward(RelayedEnvelope(short))
     assert not place.sent
 
 
 def test_one_envelope_again_and_again_is_refused() -> None:
     place = Place()
-    for _ in range(VISITS):
-        place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
+    for _ in range(MAX_VISITS):
+        place.outbound.forward(RelayedEnvelope(envelope().envelope))
     with pytest.raises(RemoteError, match="again and again"):
-        place.outbound.hand_on(RelayedEnvelope(envelope().envelope))
-    assert len(place.sent) == VISITS
+        place.outbound.forward(RelayedEnvelope(envelope().envelope))
+    assert len(place.sent) == MAX_VISITS
 
 
 def test_an_answer_goes_to_who_asked_or_to_all() -> None:
     place = Place(node="node0")
-    place.outbound.answer("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
+    place.outbound.send_reply("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
     assert [peer for peer, _ in place.sent] == ["node3"]
     place = Place(node="node0", mode="broadcast")
-    place.outbound.answer("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
+    place.outbound.send_reply("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
     assert len(place.to_all) == 1
-    place.outbound.answer("node3", None)
+    place.outbound.send_reply("node3", None)
     assert len(place.to_all) == 1
 
 

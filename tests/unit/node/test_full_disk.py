@@ -11,7 +11,7 @@ import pytest
 
 from appliance.common.errors import DiskFullError, StateError
 from appliance.node import full_disk
-from appliance.node.full_disk import has_space, run_while_space_lasts
+from appliance.node.full_disk import has_space, run_with_full_disk_retry
 from appliance.storage.files import state_error
 from appliance.systemd.notify import Notifier
 
@@ -50,7 +50,7 @@ async def test_it_waits_and_goes_on(
             raise FULL
 
     task = asyncio.create_task(
-        run_while_space_lasts(run, state=tmp_path, tell=told.append, stop=stop, notifier=notifier)
+        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=told.append, stop=stop, notifier=notifier)
     )
     await _until(lambda: notifier.said.count("WATCHDOG=1") > 2)
     assert notifier.said[:2] == ["STATUS=waiting: can't write /state/log: the disk is full; free some space", "READY=1"]
@@ -75,7 +75,7 @@ async def test_it_stops_while_it_waits(tmp_path: Path, monkeypatch: pytest.Monke
         raise FULL
 
     task = asyncio.create_task(
-        run_while_space_lasts(run, state=tmp_path, tell=lambda _: None, stop=stop, notifier=notifier)
+        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=lambda _: None, stop=stop, notifier=notifier)
     )
     await _until(lambda: "READY=1" in notifier.said)
     stop.set()
@@ -88,10 +88,10 @@ async def test_any_other_fault_of_the_disk_ends_the_node(tmp_path: Path) -> None
         raise state_error("write", Path("/state/log"), OSError(errno.EIO, "I/O error"))
 
     with pytest.raises(StateError, match="the disk reports an error"):
-        await run_while_space_lasts(
+        await run_with_full_disk_retry(
             run,
             state=tmp_path,
-            tell=lambda _: None,
+            set_unavailable=lambda _: None,
             stop=asyncio.Event(),
             notifier=Notifier(),
         )

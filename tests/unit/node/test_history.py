@@ -1,14 +1,14 @@
 """What happened, for people: from the log, from memory, and from what the studies remember."""
 
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.node.monitoring.history import MAX_EVENTS, History
 from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
-from appliance.rounds.scheduler import told
+from appliance.rounds.scheduler import describe_change
 from appliance.rounds.studies import StudyState
 
-DIGEST = digest_of(b"first")
+DIGEST = compute_digest(b"first")
 STUDY = Study("loans")
 
 
@@ -20,19 +20,19 @@ def test_who_did_what_in_its_order() -> None:
     history = History()
     history.add(50.0, "node2 leads term 3")
     changes: dict[float, Change] = {
-        10.0: StartStudy(STUDY, FirstModel(DIGEST)),
+        10.0: StartStudy(STUDY, InitialModel(DIGEST)),
         20.0: SetApproval("loans", DIGEST, approves=True),
         60.0: SetStudyState("loans", "pause"),
     }
     for at, change in changes.items():
-        history.add(at, told(CommittedChange(bytes(16), "node1", at, change)))
+        history.add(at, describe_change(CommittedChange(bytes(16), "node1", at, change)))
     first = GlobalModel("loans", 0, 0, 1, "node0", DIGEST, None, 3, 0, 0, 11.0)
     back = GlobalModel(
         *("loans", 1, 1, 1, "node0", DIGEST, DIGEST, 3, 0, 0, 55.0),
         rolled_back_to=0,
         because="an operator asked for it",
     )
-    study = StudyState(STUDY, FirstModel(DIGEST), "node1", 10.0, models=[first, back])
+    study = StudyState(STUDY, InitialModel(DIGEST), "node1", 10.0, models=[first, back])
     assert _texts(history, study) == [
         "node1 starts the study loans",
         "node1 approves the study loans",
@@ -45,7 +45,7 @@ def test_who_did_what_in_its_order() -> None:
 def test_who_came_and_went() -> None:
     history = History()
     for at, members in enumerate((["a", "b"], ["a", "b", "c"], ["a", "b", "c"], ["c"])):
-        history.members(members, float(at))
+        history.record_members(members, float(at))
     assert _texts(history) == ["c joins the cluster", "a and b leave the cluster"]
 
 

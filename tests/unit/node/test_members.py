@@ -5,10 +5,10 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Aggregation, Cluster, Member, Privacy, Rounds
 from appliance.common.study import Study
-from appliance.consensus.addresses import membership_of
-from appliance.node.handlers.requests import belongs, check_addition, check_removal, members_view
+from appliance.consensus.addresses import initial_membership
+from appliance.node.handlers.requests import check_addition, check_removal, is_cluster_member, members_view
 from appliance.operator.views import MembersView
-from appliance.raft.membership import Membership, of
+from appliance.raft.membership import Membership, make_membership
 
 NODE0, NODE1, NODE2 = Member("10.0.0.1"), Member("10.0.0.2"), Member("10.0.0.3", 8000, 8001)
 TRUST = Privacy(trusted_sites=True)
@@ -16,7 +16,7 @@ PRESENT = MembersView({"node0": NODE0, "node1": NODE1}, {"node2": NODE2})
 
 
 def test_voters_and_learners_are_shown_with_their_places() -> None:
-    membership = membership_of(Cluster("c", {"node0": NODE0, "node1": NODE1})).with_learner(
+    membership = initial_membership(Cluster("c", {"node0": NODE0, "node1": NODE1})).with_learner(
         "node2", "10.0.0.3 8000 8001"
     )
     assert members_view(membership, Cluster("c", {"node0": NODE0})) == PRESENT
@@ -24,15 +24,17 @@ def test_voters_and_learners_are_shown_with_their_places() -> None:
 
 def test_a_node_that_joins_belongs_once_its_log_says_so() -> None:
     here = ["node0", "node1", "node2"]
-    assert not belongs("node2", here, Membership({})), "it is only configured"
-    assert not belongs("node2", here[:2], of(here[:2])), "it catches up, and is not yet where it was added"
-    assert belongs("node2", here, of(here[:2]))
-    assert belongs("node2", here, of(here))
+    assert not is_cluster_member("node2", here, Membership({})), "it is only configured"
+    assert not is_cluster_member("node2", here[:2], make_membership(here[:2])), (
+        "it catches up, and is not yet where it was added"
+    )
+    assert is_cluster_member("node2", here, make_membership(here[:2]))
+    assert is_cluster_member("node2", here, make_membership(here))
 
 
 def test_a_node_is_removed_by_a_commit_and_not_before() -> None:
-    assert belongs("node0", ["node1"], of(["node0", "node1"]))
-    assert not belongs("node0", ["node1"], of(["node1"]))
+    assert is_cluster_member("node0", ["node1"], make_membership(["node0", "node1"]))
+    assert not is_cluster_member("node0", ["node1"], make_membership(["node1"]))
 
 
 @pytest.mark.parametrize("member", [NODE1, Member("10.0.0.2", 7000, 9)])

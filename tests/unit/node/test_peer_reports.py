@@ -10,7 +10,7 @@ import pytest
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Member
-from appliance.node.monitoring.peer_reports import REPORT_EVERY_S, PeerReports, is_service
+from appliance.node.monitoring.peer_reports import REPORT_INTERVAL_S, PeerReports, is_service
 from appliance.operator.views import MembersView
 from appliance.protocol.messages import NodeReport, decode_mesh, encode
 from appliance.site.client import INSTALLED
@@ -27,7 +27,7 @@ def condition(**changes: object) -> NodeReport:
 
 def test_what_is_known_of_each_machine() -> None:
     conditions = PeerReports()
-    conditions.take("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
+    conditions.on_report("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
     views = conditions.views("a", condition(), PLACES)
     assert {name: (view.address, view.version) for name, view in views.items()} == {
         "a": ("10.0.0.1:7000", "0.2.0"),
@@ -40,9 +40,9 @@ def test_what_is_known_of_each_machine() -> None:
 def test_a_message_that_waited_makes_no_clock_wrong() -> None:
     conditions = PeerReports()
     for delay_s in (0, 300):
-        conditions.take("b", condition(), NOW + timedelta(seconds=delay_s))
+        conditions.on_report("b", condition(), NOW + timedelta(seconds=delay_s))
         assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == 0.0
-    conditions.take("b", condition(), NOW + timedelta(seconds=300))
+    conditions.on_report("b", condition(), NOW + timedelta(seconds=300))
     assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == -300.0, "twice is no accident"
 
 
@@ -50,20 +50,20 @@ def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
     conditions, peers = PeerReports(), ("b", "c")
 
     def told(seconds: float, *came: str, **changes: object) -> tuple[str, ...]:
-        return tuple(conditions.audience(condition(**changes), peers, came, Monotonic(seconds)))
+        return tuple(conditions.due_recipients(condition(**changes), peers, came, Monotonic(seconds)))
 
     assert told(0.0) == peers
     assert told(1.0) == ()
     assert told(2.0, "c") == ("c",)
     assert told(3.0, lacks="trainer") == peers
     assert told(4.0, lacks="trainer") == ()
-    assert told(3.0 + REPORT_EVERY_S, lacks="trainer") == peers
+    assert told(3.0 + REPORT_INTERVAL_S, lacks="trainer") == peers
 
 
 def test_who_has_left_is_forgotten() -> None:
     conditions = PeerReports()
-    conditions.take("gone", condition(), NOW)
-    conditions.audience(condition(), ["b"], [], Monotonic(0.0))
+    conditions.on_report("gone", condition(), NOW)
+    conditions.due_recipients(condition(), ["b"], [], Monotonic(0.0))
     assert "gone" not in conditions.views("a", condition(), PLACES)
 
 

@@ -9,7 +9,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.settings import Privacy
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.node.monitoring import peer_reports
 from appliance.node.monitoring.peer_reports import PeerReports, PeerVersions
 from appliance.protocol import versioning
@@ -26,7 +26,7 @@ def cluster(told: dict[NodeName, int], *silent: NodeName, committed: int = 1) ->
     """Return what this node knows of its peers: what some have told, and nothing of others."""
     conditions = PeerReports()
     for peer, number in told.items():
-        conditions.take(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
+        conditions.on_report(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
     core, mesh = (
         SimpleNamespace(studies=SimpleNamespace(protocol=committed)),
         SimpleNamespace(peers={*told, *silent}, protocols=told),
@@ -36,8 +36,8 @@ def cluster(told: dict[NodeName, int], *silent: NodeName, committed: int = 1) ->
 
 @pytest.fixture(autouse=True)
 def _of_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_reports, "PROTOCOL", NEWEST)
-    monkeypatch.setitem(versioning.NEW, KEY, 2)
+    monkeypatch.setattr(peer_reports, "PROTOCOL_VERSION", NEWEST)
+    monkeypatch.setitem(versioning.FEATURE_VERSIONS, KEY, 2)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def _of_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_who_is_too_old_is_named(found: PeerVersions, sentence: str) -> None:
-    for asked in (STUDY, StartStudy(STUDY, FirstModel("sha256:" + "0" * 64))):
+    for asked in (STUDY, StartStudy(STUDY, InitialModel("sha256:" + "0" * 64))):
         with pytest.raises(OperatorError) as refused:
             found.check(asked)
         assert str(refused.value) == sentence

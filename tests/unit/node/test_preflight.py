@@ -12,10 +12,10 @@ from appliance.common.errors import ConfigurationError, OperatorError, StateErro
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import Config, load
 from appliance.node import preflight
-from appliance.node.preflight import examine
+from appliance.node.preflight import run_preflight
 from appliance.raft.hard_state import HardState
 from appliance.raft.messages import Entry
-from appliance.storage.files import lock_folder
+from appliance.storage.files import lock_directory
 from appliance.storage.wal import ConsensusLog
 from tests.ports import free_ports
 
@@ -41,7 +41,7 @@ def _run_once(config: Config) -> None:
 
 
 def test_a_new_node_can_start(config: Config) -> None:
-    identity, doubts = examine(config, FILE)
+    identity, doubts = run_preflight(config, FILE)
     assert (identity.node, doubts) == ("node0", [])
     assert not (config.state / "consensus").exists(), "nothing is changed"
 
@@ -49,7 +49,7 @@ def test_a_new_node_can_start(config: Config) -> None:
 def test_a_name_of_the_cluster_that_the_others_do_not_have(config: Config) -> None:
     wrong = replace(config, cluster=replace(config.cluster, name="p2pfi"))
     with pytest.raises(ConfigurationError, match=r"^node.toml: cluster.name: is p2pfi, .* that of p2pfl;"):
-        examine(wrong, FILE)
+        run_preflight(wrong, FILE)
 
 
 def _unknown(*_: object, **__: object) -> None:
@@ -71,7 +71,7 @@ def _nobody_to_ask(*_: object, **__: object) -> None:
 )
 def test_addresses_at_which_nobody_is_reached(config: Config, hosts: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigurationError) as refused:
-        examine(_at(config, **hosts), FILE)
+        run_preflight(_at(config, **hosts), FILE)
     assert str(refused.value).startswith(f"node.toml: {said}")
 
 
@@ -84,36 +84,36 @@ def test_a_name_without_a_machine(config: Config, monkeypatch: pytest.MonkeyPatc
     named = _at(config, node2="nowhere")
     monkeypatch.setattr(socket, "getaddrinfo", answered(_unknown))
     with pytest.raises(ConfigurationError, match=r"cluster.members.node2.host: there is no machine called nowhere"):
-        examine(named, FILE)
+        run_preflight(named, FILE)
     with pytest.raises(ConfigurationError, match=r"cluster.members.node0.host: there is no machine called nowhere"):
-        examine(_at(config, node0="nowhere"), FILE)
+        run_preflight(_at(config, node0="nowhere"), FILE)
     monkeypatch.setattr(socket, "getaddrinfo", answered(_nobody_to_ask))
-    assert examine(named, FILE)[1] == []
+    assert run_preflight(named, FILE)[1] == []
 
 
 def test_a_node_that_has_run_may_name_members_that_have_left(config: Config) -> None:
     _run_once(config)
-    [doubt] = examine(_at(config, node1="0.0.0.0"), FILE)[1]  # noqa: S104
+    [doubt] = run_preflight(_at(config, node1="0.0.0.0"), FILE)[1]  # noqa: S104
     assert doubt.startswith("node.toml: cluster.members.node1.host")
 
 
 def test_a_port_that_is_in_use(config: Config) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", config.me.consensus_port))
-        examine(config, FILE)  # only the engine raftos uses it
+        run_preflight(config, FILE)  # only the engine raftos uses it
     in_use = pytest.raises(ConfigurationError, match=r"cluster.members.node0.mesh_port: port \d+ is in use")
     with socket.create_server(("127.0.0.1", config.me.mesh_port)), in_use:
-        examine(config, FILE)
+        run_preflight(config, FILE)
     same = replace(config, operator=replace(config.operator, metrics=f"127.0.0.1:{config.operator.port}"))
     with pytest.raises(ConfigurationError, match=r"operator.metrics: port \d+ is in use"):
-        examine(same, FILE)
+        run_preflight(same, FILE)
 
 
 def test_the_ports_of_a_running_node_are_its_own(config: Config) -> None:
-    handle = lock_folder(config.state)
+    handle = lock_directory(config.state)
     try:
         with socket.create_server((config.me.host, config.me.mesh_port)):
-            assert examine(config, FILE)[1] == []
+            assert run_preflight(config, FILE)[1] == []
     finally:
         os.close(handle)
 
@@ -122,16 +122,16 @@ def test_a_damaged_log(config: Config) -> None:
     _run_once(config)
     log = config.state / "consensus" / "log"
     content = log.read_bytes()
-    examine(config, FILE)
+    run_preflight(config, FILE)
     assert log.read_bytes() == content
     (config.state / "consensus" / "vote").unlink()
     with pytest.raises(StateError, match=rf"^{config.state}/consensus/vote is missing or empty beside a log"):
-        examine(config, FILE)
+        run_preflight(config, FILE)
 
 
 def _refusal(config: Config) -> str:
     try:
-        examine(config, FILE)
+        run_preflight(config, FILE)
     except OperatorError as error:
         return str(error)
     return ""

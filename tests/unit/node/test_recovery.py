@@ -19,9 +19,9 @@ from appliance.config.config import load
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.ready import Role
-from appliance.raft.recovery import TERMS
+from appliance.raft.recovery import RECOVERY_TERM_STEP
 from appliance.rounds.studies import Studies
-from appliance.storage.files import lock_folder
+from appliance.storage.files import lock_directory
 from appliance.storage.wal import ConsensusLog
 from tests.releases.stored import unpack
 from tests.simulation.raft.keys import VirtualKeys
@@ -61,16 +61,16 @@ def begun(home: Path) -> tuple[Raft, Studies]:
     with ConsensusLog(home / "state/consensus") as log:
         raft = Raft(
             node=NODE,
-            bootstrap=membership.of("abc"),
+            bootstrap=membership.make_membership("abc"),
             settings=Consensus(),
             hard_state=log.hard_state,
-            kept=log.kept,
+            persisted=log.recovered,
             random=random.Random(1),
             now=Monotonic(0.0),
             keys=VirtualKeys(NODE),
         )
     raft.tick(Monotonic(0.0))
-    restored = raft.ready().restored
+    restored = raft.ready().snapshot
     assert restored is not None
     return raft, Studies.decode(restored.state)
 
@@ -92,7 +92,7 @@ def test_the_node_then_leads_alone_with_all_that_it_knew(home: Path) -> None:
     result = recover(home, "--yes")
     assert result.exit_code == 0, result.output
     raft, studies = begun(home)
-    assert (raft.role, raft.term, set(raft.voters.voters)) == (Role.LEADER, TERMS + 1, {NODE})
+    assert (raft.role, raft.term, set(raft.voters.voters)) == (Role.LEADER, RECOVERY_TERM_STEP + 1, {NODE})
     assert raft.voters.guarded
     for name, study in studies.by_name.items():
         head = study.lineage.head
@@ -100,7 +100,7 @@ def test_the_node_then_leads_alone_with_all_that_it_knew(home: Path) -> None:
     assert files(home / "state/consensus.former") == before
     # Once more, from there.
     assert recover(home, "--yes").exit_code == 0
-    assert begun(home)[0].term == 2 * TERMS + 1
+    assert begun(home)[0].term == 2 * RECOVERY_TERM_STEP + 1
     assert files(home / "state/consensus.former") == before
 
 
@@ -145,7 +145,7 @@ def test_a_power_loss_leaves_all_as_it_was(home: Path, monkeypatch: pytest.Monke
 
 
 def test_a_node_that_runs_is_left_alone(home: Path) -> None:
-    handle = lock_folder(home / "state")
+    handle = lock_directory(home / "state")
     try:
         assert refusal(home) == (
             f"{home}/state is used by another process; stop it, or give this node a folder of its own"

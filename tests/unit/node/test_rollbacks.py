@@ -6,7 +6,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Models
 from appliance.exchange.sealed import actions as sealed
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import ModelProposal
 from appliance.rounds import actions as do
 from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
@@ -48,9 +48,9 @@ def test_rounds_go_on_from_the_model_that_came_back() -> None:
     core = new_core()
     leading_from(core, 2)
     core.roll_back(1, START)
-    core.model_stored(model(1).digest, START)
-    core.aggregator.aggregated(2, 3, AggregationResult(model(1).digest), START)
-    actions = core.entries_committed([commit(rollback(3, 1), 2)], START)
+    core.on_model_stored(model(1).digest, START)
+    core.aggregator.on_aggregated(2, 3, AggregationResult(model(1).digest), START)
+    actions = core.on_entries_committed([commit(rollback(3, 1), 2)], START)
     assert opened(actions) == [(4, model(1).digest)]
     assert core.aggregator.rollback is None
 
@@ -59,13 +59,13 @@ def test_what_is_asked_for_stays_while_a_round_is_being_committed_before() -> No
     """The round's own commit makes it too old to be kept; and settles all else that this leader stored."""
     core = new_core(members=1, models=Models(keep=2))
     leading_from(core, 2)
-    core.aggregator.take(sealed.TokenKeyMade(bytes(256)), START, of=(2, 3))
-    core.aggregator.take(OpenedUpdate(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
+    core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
+    core.aggregator.on_collector_event(UpdateDecrypted(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
     assert core.aggregator.phase is AggregatorPhase.AGGREGATING
     core.roll_back(1, START)
-    core.model_stored(model(3).digest, START)
-    core.aggregator.aggregated(2, 3, AggregationResult(model(3).digest), START)
-    actions = core.entries_committed([commit(model(3, term=2), 2)], START)
+    core.on_model_stored(model(3).digest, START)
+    core.aggregator.on_aggregated(2, 3, AggregationResult(model(3).digest), START)
+    actions = core.on_entries_committed([commit(model(3, term=2), 2)], START)
     assert do.RestoreModel(2, 4, model(1).digest) in actions
     assert model(1).digest not in removed(actions)
     assert core.stored == {model(version).digest for version in (1, 2, 3)}
@@ -75,15 +75,15 @@ def test_an_old_model_that_this_node_said_it_holds_stays_until_it_is_decided() -
     """Invariant 3: entries that a slow node hears of later make it too old, and it was counted on."""
     core = new_core(models=Models(keep=2))
     for round_ in range(2):
-        core.model_stored(model(round_).digest, START)
-        core.entries_committed([commit(model(round_))], START)
+        core.on_model_stored(model(round_).digest, START)
+        core.on_entries_committed([commit(model(round_))], START)
     follow(core, "node1", 1)
-    [answer] = core.leader_said(ModelProposal("c", "node1", 1, 4, 4, model(0).digest), START, with_body=False)
+    [answer] = core.on_leader_statement(ModelProposal("c", "node1", 1, 4, 4, model(0).digest), START, with_body=False)
     assert isinstance(answer, do.SendToLeader)
     for round_ in (2, 3):
-        core.model_stored(model(round_).digest, START)
-        assert model(0).digest not in removed(core.entries_committed([commit(model(round_))], START))
-    core.entries_committed([commit(rollback(4, 0))], START)
+        core.on_model_stored(model(round_).digest, START)
+        assert model(0).digest not in removed(core.on_entries_committed([commit(model(round_))], START))
+    core.on_entries_committed([commit(rollback(4, 0))], START)
     assert core.lineage.head is not None
     assert core.lineage.head.digest == model(0).digest
     assert model(0).digest in core.stored
@@ -93,12 +93,12 @@ def test_the_cluster_goes_back_from_a_model_that_is_much_worse_than_the_best() -
     core = new_core(members=1, study=WATCHFUL)
     leading_from(core, 2, judged=Metrics(0.9, 0.3, 10))
     assert close_round(core, 0.5) == [do.RestoreModel(2, 3, model(1).digest)]
-    brought = core.aggregator.aggregated(2, 3, AggregationResult(model(1).digest), START)
+    brought = core.aggregator.on_aggregated(2, 3, AggregationResult(model(1).digest), START)
     [proposed] = [action.model for action in brought if isinstance(action, do.Propose)]
     assert (proposed.digest, proposed.rolled_back_to, proposed.updates) == (model(1).digest, 1, 0)
     assert proposed.judged == Metrics(0.5, 1.0, 10)
     assert proposed.because.startswith("accuracy went from 0.9 (version 1) to 0.5 (version 2)")
-    actions = core.entries_committed([commit(proposed, 2)], START)
+    actions = core.on_entries_committed([commit(proposed, 2)], START)
     assert model(3, "dropped").digest in removed(actions), "what was made and dropped doesn't pile up"
     assert opened(actions) == [(4, model(1).digest)]
 
@@ -106,6 +106,6 @@ def test_the_cluster_goes_back_from_a_model_that_is_much_worse_than_the_best() -
 def test_a_best_model_that_is_not_here_is_no_way_back() -> None:
     core = new_core(members=1, study=WATCHFUL)
     leading_from(core, 2, judged=Metrics(0.9, 0.3, 10))
-    core.models_dropped(frozenset({model(0).digest, model(1).digest}))
+    core.on_models_removed(frozenset({model(0).digest, model(1).digest}))
     [proposed] = [action.model for action in close_round(core, 0.5) if isinstance(action, do.Propose)]
     assert proposed.rolled_back_to is None

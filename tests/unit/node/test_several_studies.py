@@ -34,17 +34,17 @@ OTHER = replace(STUDY, name="other")
 def _both(core: NodeCore) -> None:
     """Start another study, which all members approve, after the first one's first model."""
     decisions = [ask(SetApproval("other", OTHER.digest, approves=True), f"node{index}") for index in (1, 2)]
-    core.entries_committed([commit(model(0)), ask(StartStudy(OTHER, FIRST), "node0"), *decisions], START)
+    core.on_entries_committed([commit(model(0)), ask(StartStudy(OTHER, FIRST), "node0"), *decisions], START)
 
 
 def test_a_leader_without_a_study_begins_with_the_first_one_that_is_approved() -> None:
     core = new_core(study=None, stored=frozenset({FIRST.digest}))
     lead(core)
-    core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    assert core.aggregator.waiting.reason == "waiting for a study: p2pfl-node study list"
-    assert do.RestoreModel(1, 0, FIRST.digest) not in core.entries_committed([ask(StartStudy(STUDY, FIRST))], START)
+    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+    assert core.aggregator.wait_reason.reason == "waiting for a study: p2pfl-node study list"
+    assert do.RestoreModel(1, 0, FIRST.digest) not in core.on_entries_committed([ask(StartStudy(STUDY, FIRST))], START)
     approval = SetApproval(STUDY.name, STUDY.digest, approves=True)
-    assert do.RestoreModel(1, 0, FIRST.digest) in core.entries_committed([ask(approval, "node2")], START)
+    assert do.RestoreModel(1, 0, FIRST.digest) in core.on_entries_committed([ask(approval, "node2")], START)
 
 
 @pytest.mark.parametrize("to", ["pause", "stop", "delete"])
@@ -52,11 +52,11 @@ def test_the_next_study_begins_as_soon_as_the_present_one_ends(to: Literal["paus
     core = new_core(stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
-    core.aggregator.key_ready(1, bytes(32), bytes(256), START)
+    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
     assert core.aggregator.phase is AggregatorPhase.COLLECTING
-    actions = core.entries_committed([ask(SetStudyState("digits", to))], START)
-    assert do.MakeLeaderKey(1) in actions
-    assert do.RestoreModel(1, 1, FIRST.digest) in core.aggregator.key_ready(1, b"2" * 32, bytes(256), START)
+    actions = core.on_entries_committed([ask(SetStudyState("digits", to))], START)
+    assert do.GenerateLeaderKey(1) in actions
+    assert do.RestoreModel(1, 1, FIRST.digest) in core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
 
 
 def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> None:
@@ -65,10 +65,10 @@ def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> N
     made = close_round(core, 0.5)
     [proposed] = [action.model for action in made if isinstance(action, do.Propose)]
     entries = [ask(SetStudyState("digits", "delete")), ask(StartStudy(OTHER, FIRST), "node0"), commit(proposed, 2)]
-    actions = core.entries_committed(entries, START)
-    assert do.MakeLeaderKey(2) in actions
-    assert core.aggregator.agenda is not None
-    assert (core.aggregator.agenda.study, core.aggregator.agenda.round) == (OTHER, 3)
+    actions = core.on_entries_committed(entries, START)
+    assert do.GenerateLeaderKey(2) in actions
+    assert core.aggregator.plan is not None
+    assert (core.aggregator.plan.study, core.aggregator.plan.round) == (OTHER, 3)
 
 
 @pytest.mark.parametrize("deadline_s", [8.0, 600.0])
@@ -76,40 +76,40 @@ def test_a_study_that_too_few_sites_can_train_says_so_and_makes_room(deadline_s:
     core = new_core(study=replace(STUDY, rounds=Rounds(deadline_s=deadline_s)), stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
-    core.aggregator.live_changed(frozenset({"node1", "node2"}), START)
+    core.aggregator.on_live_peers_changed(frozenset({"node1", "node2"}), START)
     notes: list[str] = []
     for second in range(20):
-        core.aggregator.key_ready(1, bytes(32), bytes(256), at(second))
-        core.aggregator.take(sealed.TokenKeyMade(bytes(256)), at(second), of=(1, 1))
+        core.aggregator.on_key_ready(1, bytes(32), bytes(256), at(second))
+        core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), at(second), for_round=(1, 1))
         for member in ("node1", "node2"):
-            core.aggregator.told(member, Participation(1, 1, "task"), at(second))
+            core.aggregator.on_member_message(member, Participation(1, 1, "task"), at(second))
         notes += [action.text for action in core.tick(at(second)) if isinstance(action, do.LogMessage)]
     assert notes[-1] == (
         "the study digits can't go on, so the next one takes its turn: too few sites can and want to train it"
     )
-    assert core.aggregator.agenda is not None
-    assert core.aggregator.agenda.study == OTHER
+    assert core.aggregator.plan is not None
+    assert core.aggregator.plan.study == OTHER
 
 
 def test_after_a_snapshot_whose_newest_study_is_deleted_a_node_trains_on() -> None:
     source = new_core()
     _both(source)
     others = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
-    source.entries_committed([commit(others), ask(SetStudyState("other", "delete"))], START)
+    source.on_entries_committed([commit(others), ask(SetStudyState("other", "delete"))], START)
     core = new_core(study=None, stored=frozenset({model(0).digest}))
     core.restore(source.snapshot(), START)
     follow(core, "node1", 1)
     announcement, opening, _ = statements("node1", 1)
-    core.leader_said(announcement, START, with_body=False)
-    actions = core.leader_said(replace(opening, round=2), START, with_body=False)
+    core.on_leader_statement(announcement, START, with_body=False)
+    actions = core.on_leader_statement(replace(opening, round=2), START, with_body=False)
     assert do.Train(2, model(0).digest, "digits", "train") in actions
 
 
 def test_the_models_of_a_deleted_study_go() -> None:
     core = new_core()
-    core.model_stored(model(0).digest, START)
-    core.entries_committed([commit(model(0), 1)], START)
-    assert removed(core.entries_committed([ask(SetStudyState("digits", "delete"))], START)) == {model(0).digest}
+    core.on_model_stored(model(0).digest, START)
+    core.on_entries_committed([commit(model(0), 1)], START)
+    assert removed(core.on_entries_committed([ask(SetStudyState("digits", "delete"))], START)) == {model(0).digest}
 
 
 def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
@@ -117,10 +117,10 @@ def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
     core = new_core(stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
-    core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    core.entries_committed([ask(SetStudyState("digits", "delete"))], START)
-    core.aggregator.key_ready(1, b"2" * 32, bytes(256), START)
+    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+    core.on_entries_committed([ask(SetStudyState("digits", "delete"))], START)
+    core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
     assert core.aggregator.phase is AggregatorPhase.AGGREGATING
-    assert FIRST.digest not in removed(core.entries_committed([ask(SetStudyState("other", "delete"))], START))
+    assert FIRST.digest not in removed(core.on_entries_committed([ask(SetStudyState("other", "delete"))], START))
     proposed = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
-    assert removed(core.entries_committed([commit(proposed)], START)) == {FIRST.digest}, "it is left out"
+    assert removed(core.on_entries_committed([commit(proposed)], START)) == {FIRST.digest}, "it is left out"

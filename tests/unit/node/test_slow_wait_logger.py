@@ -3,11 +3,11 @@
 import itertools
 
 from appliance.common.ids import Monotonic
-from appliance.node.monitoring.log_events import FIRST_S, MOST_S, SlowWaitLogger
-from appliance.node.monitoring.status import Who
+from appliance.node.monitoring.log_events import MAX_LOG_INTERVAL_S, SLOW_WAIT_MARGIN_S, SlowWaitLogger
+from appliance.node.monitoring.status import Component
 from appliance.rounds.actions import WaitReason
 
-NONE_USUAL: dict[Who, float] = {"node": 0.0, "participant": 0.0, "aggregator": 0.0}
+NONE_USUAL: dict[Component, float] = {"node": 0.0, "participant": 0.0, "aggregator": 0.0}
 WAIT = WaitReason("waiting for a leader", Monotonic(100.0), None)
 
 
@@ -17,7 +17,7 @@ def _times(until_s: int) -> list[int]:
 
 
 def test_short_waits_are_silent() -> None:
-    assert _times(int(FIRST_S)) == []
+    assert _times(int(SLOW_WAIT_MARGIN_S)) == []
 
 
 def test_a_wait_that_is_as_long_as_usual_is_silent() -> None:
@@ -32,7 +32,7 @@ def test_lines_come_ever_more_rarely_but_never_stop() -> None:
     assert times[:7] == [5, 10, 20, 40, 80, 160, 320]
     gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
     assert gaps == sorted(gaps)
-    assert max(gaps) == MOST_S
+    assert max(gaps) == MAX_LOG_INTERVAL_S
 
 
 def test_a_line_says_who_why_since_and_until() -> None:

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from appliance.common.absence import REASONS
+from appliance.common.absence import ABSENCE_TEXTS
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Rounds
-from appliance.node.monitoring.stall_detection import StallTimer, forsakes_leader
+from appliance.node.monitoring.stall_detection import StallTimer, is_leader_stalled
 from appliance.operator.views import SiteView, Status
 from tests.browser.scenes import NODES, healthy, study
 
@@ -16,7 +16,7 @@ WORKING = healthy(studies=[replace(study(), needs=3)])
 
 def resting(count: int) -> Status:
     """Return a cluster in which so many sites are outside their hours."""
-    sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView("missing", REASONS["hours"]))}
+    sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView("missing", ABSENCE_TEXTS["hours"]))}
     return healthy(sites=sites, studies=WORKING.studies)
 
 
@@ -57,14 +57,14 @@ def test_a_leader_under_which_no_round_ends_is_forsaken() -> None:
     in_time, late = ROUNDS.deadline_s, ROUNDS.deadline_s + 1
     long = ROUNDS.interval_s + 2 * ROUNDS.deadline_s
     led = replace(WORKING, leader_since_s=long + 1)
-    assert forsakes_leader(led, ROUNDS, late)
-    assert not forsakes_leader(led, ROUNDS, in_time)
-    assert not forsakes_leader(replace(led, leader_since_s=long), ROUNDS, late), "it has had no time yet"
-    assert not forsakes_leader(replace(led, leader=None), ROUNDS, late)
-    assert not forsakes_leader(replace(led, leader="node0", aggregator="active"), ROUNDS, late), "it leads itself"
+    assert is_leader_stalled(led, ROUNDS, late)
+    assert not is_leader_stalled(led, ROUNDS, in_time)
+    assert not is_leader_stalled(replace(led, leader_since_s=long), ROUNDS, late), "it has had no time yet"
+    assert not is_leader_stalled(replace(led, leader=None), ROUNDS, late)
+    assert not is_leader_stalled(replace(led, leader="node0", aggregator="active"), ROUNDS, late), "it leads itself"
 
 
 def test_a_leader_that_lacks_sites_is_not_forsaken() -> None:
     late = ROUNDS.deadline_s + 1
-    assert forsakes_leader(resting(2), ROUNDS, late), "three sites are enough"
-    assert not forsakes_leader(resting(3), ROUNDS, late)
+    assert is_leader_stalled(resting(2), ROUNDS, late), "three sites are enough"
+    assert not is_leader_stalled(resting(3), ROUNDS, late)

@@ -9,7 +9,14 @@ from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Privacy, Rounds
 from appliance.node.core import NodeCore
-from appliance.node.monitoring.status import PeerWatch, lineage_view, status_of, summary, view, waits
+from appliance.node.monitoring.status import (
+    PeerLiveness,
+    build_status,
+    current_waits,
+    lineage_view,
+    summary,
+    waiting_view,
+)
 from appliance.operator.views import NetworkView, Status, WaitingView
 from appliance.protocol.requests import SetApproval, SetStudyState, StartStudy
 from appliance.raft.ready import Role
@@ -22,21 +29,21 @@ def _at(seconds: float) -> Monotonic:
     return Monotonic(START + seconds)
 
 
-def _watch(*live: str) -> PeerWatch:
-    peers = PeerWatch(("node1", "node2"), START)
+def _watch(*live: str) -> PeerLiveness:
+    peers = PeerLiveness(("node1", "node2"), START)
     peers.observe(frozenset(live), START)
     return peers
 
 
-def _status(core: NodeCore, peers: PeerWatch, **changes: object) -> Status:
-    status = status_of(
+def _status(core: NodeCore, peers: PeerLiveness, **changes: object) -> Status:
+    status = build_status(
         core,
         peers,
         now=_at(10.0),
         started=START,
-        today=datetime.now(UTC),
+        wall_now=datetime.now(UTC),
         expires_at=datetime.now(UTC) + timedelta(days=30),
-        authority_expires_at=datetime.now(UTC) + timedelta(days=300),
+        ca_expires_at=datetime.now(UTC) + timedelta(days=300),
         turns={"node1": 2},
         reply_keys_ready=8,
         progress=0.5,
@@ -52,7 +59,7 @@ def _status(core: NodeCore, peers: PeerWatch, **changes: object) -> Status:
 
 
 def test_peers_begin_as_down_and_are_seen_to_come_and_go() -> None:
-    peers = PeerWatch(("node1", "node2"), START)
+    peers = PeerLiveness(("node1", "node2"), START)
     assert peers.states() == {"node1": "down", "node2": "down"}
     assert peers.observe(frozenset({"node1"}), _at(1.0)) == (frozenset({"node1"}), frozenset())
     assert peers.observe(frozenset({"node1"}), _at(2.0)) == (frozenset(), frozenset())
@@ -62,22 +69,22 @@ def test_peers_begin_as_down_and_are_seen_to_come_and_go() -> None:
 
 
 def test_who_is_down_for_how_long() -> None:
-    peers = PeerWatch(("node1", "node2", "node3", "node4"), START)
+    peers = PeerLiveness(("node1", "node2", "node3", "node4"), START)
     peers.observe(frozenset({"node1", "node2", "node3", "node4"}), START)
-    assert peers.down_text(_at(40.0)) == ""
+    assert peers.describe_down(_at(40.0)) == ""
     peers.observe(frozenset({"node1", "node2", "node4"}), _at(10.0))
-    assert peers.down_text(_at(40.0)) == "node3 down for 30 s"
+    assert peers.describe_down(_at(40.0)) == "node3 down for 30 s"
     peers.observe(frozenset({"node1", "node2"}), _at(20.0))
-    assert peers.down_text(_at(40.0)) == "node3 and node4 down for 30 s"
+    assert peers.describe_down(_at(40.0)) == "node3 and node4 down for 30 s"
     peers.observe(frozenset(), _at(30.0))
-    assert peers.down_text(_at(40.0)) == "node1, node2, node3 and node4 down for 30 s"
+    assert peers.describe_down(_at(40.0)) == "node1, node2, node3 and node4 down for 30 s"
 
 
 # --- waits ------------------------------------------------------------------------------------------------------------
 
 
 def test_without_a_leader_the_node_says_how_many_are_up_and_needed() -> None:
-    found = waits(new_core(), _watch("node1"), _at(7.0))
+    found = current_waits(new_core(), _watch("node1"), _at(7.0))
     assert found[0] == (
         "node",
         WaitReason("waiting for a leader: 2 of 3 nodes up, 2 needed; node2 down for 7 s", START, None),
@@ -88,16 +95,16 @@ def test_without_a_leader_the_node_says_how_many_are_up_and_needed() -> None:
 def test_a_follower_waits_for_its_leader_only() -> None:
     core = new_core()
     follow(core)
-    assert [who for who, _ in waits(core, _watch("node1"), START)] == ["participant"]
+    assert [who for who, _ in current_waits(core, _watch("node1"), START)] == ["participant"]
 
 
 def test_a_leader_that_collects_says_who_is_missing() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
-    core.role_changed(Role.LEADER, 1, "node0", START)
-    core.entries_committed([commit(model(0)), first_entry(1)], START)
-    core.aggregator.live_changed(frozenset({"node1"}), START)
-    core.aggregator.key_ready(1, bytes(32), bytes(256), START)
-    [(who, wait), _] = waits(core, _watch("node1"), _at(2.0))
+    core.on_role_changed(Role.LEADER, 1, "node0", START)
+    core.on_entries_committed([commit(model(0)), first_entry(1)], START)
+    core.aggregator.on_live_peers_changed(frozenset({"node1"}), START)
+    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+    [(who, wait), _] = current_waits(core, _watch("node1"), _at(2.0))
     assert who == "aggregator"
     assert wait.reason == "waiting for updates of round 1: 0 of 2 (quorum 2); node2 down for 2 s"
     assert (wait.since, wait.until) == (START, _at(8.0))
@@ -106,17 +113,17 @@ def test_a_leader_that_collects_says_who_is_missing() -> None:
 def test_a_leader_that_prepares_does_not_blame_peers() -> None:
     core = new_core()
     lead(core)
-    [(_, wait), _] = waits(core, _watch(), START)
+    [(_, wait), _] = current_waits(core, _watch(), START)
     assert "down" not in wait.reason
 
 
 def test_a_wait_is_shown_in_seconds_from_now() -> None:
     wait = WaitReason("x", _at(1.0), _at(9.0))
-    shown = view("node", wait, _at(4.0))
+    shown = waiting_view("node", wait, _at(4.0))
     assert (shown.who, shown.reason, shown.since_s, shown.until_s) == ("node", "x", 3.0, 5.0)
-    assert view("node", wait, _at(20.0)).until_s == 0.0
-    assert view("node", WaitReason("x", _at(1.0), None), START).until_s is None
-    assert view("node", wait, START).since_s == 0.0
+    assert waiting_view("node", wait, _at(20.0)).until_s == 0.0
+    assert waiting_view("node", WaitReason("x", _at(1.0), None), START).until_s is None
+    assert waiting_view("node", wait, START).since_s == 0.0
 
 
 # --- the whole --------------------------------------------------------------------------------------------------------
@@ -125,12 +132,12 @@ def test_a_wait_is_shown_in_seconds_from_now() -> None:
 def test_one_line_for_each_role() -> None:
     core, peers = new_core(), _watch("node1")
     assert summary(core, peers) == "follower in term 0, no leader, round 0, 1/2 peers up"
-    core.role_changed(Role.CANDIDATE, 1, None, START)
+    core.on_role_changed(Role.CANDIDATE, 1, None, START)
     assert summary(core, peers) == "candidate in term 1, no leader, round 0, 1/2 peers up"
     follow(core, "node1", 2)
-    core.entries_committed([commit(model(0))], START)
+    core.on_entries_committed([commit(model(0))], START)
     assert summary(core, peers) == "follower of node1 in term 2, round 1, 1/2 peers up"
-    core.role_changed(Role.LEADER, 3, "node0", START)
+    core.on_role_changed(Role.LEADER, 3, "node0", START)
     assert summary(core, peers) == "leader of term 3, round 1, 1/2 peers up"
 
 
@@ -146,8 +153,8 @@ def test_status_of_a_new_node() -> None:
 
 def test_status_of_a_leader() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
-    core.role_changed(Role.LEADER, 1, "node0", START)
-    core.entries_committed([commit(model(0)), first_entry(1)], START)
+    core.on_role_changed(Role.LEADER, 1, "node0", START)
+    core.on_entries_committed([commit(model(0)), first_entry(1)], START)
     status = _status(core, _watch("node1"))
     assert (status.role, status.leader, status.ready, status.aggregator) == ("leader", "node0", True, "active")
     assert status.model is not None
@@ -158,11 +165,11 @@ def test_status_of_a_leader() -> None:
 
 def test_the_best_model_has_its_metrics_again_after_the_cluster_went_back_to_it() -> None:
     core = new_core()
-    core.entries_committed([commit(model(0)), commit(model(1, judged=Metrics(0.9, 0.2, 100)))], START)
+    core.on_entries_committed([commit(model(0)), commit(model(1, judged=Metrics(0.9, 0.2, 100)))], START)
     newest = _status(core, _watch()).model
     assert newest is not None
     assert (newest.version, newest.accuracy, newest.loss) == (1, None, None)
-    core.entries_committed([commit(model(2, "m0", base="m1", rolled_back_to=0))], START)
+    core.on_entries_committed([commit(model(2, "m0", base="m1", rolled_back_to=0))], START)
     newest = _status(core, _watch()).model
     assert newest is not None
     assert (newest.version, newest.accuracy, newest.loss) == (2, 0.9, 0.2)
@@ -171,7 +178,7 @@ def test_the_best_model_has_its_metrics_again_after_the_cluster_went_back_to_it(
 def test_each_study_says_how_it_stands() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(last=1)))
     asked = replace(STUDY, name="asked")
-    core.entries_committed(
+    core.on_entries_committed(
         [
             *(ask(StartStudy(replace(STUDY, name=name), FIRST), "node0") for name in ("asked", "paused")),
             ask(SetApproval("asked", asked.digest, approves=False), "node2"),
@@ -187,7 +194,7 @@ def test_each_study_says_how_it_stands() -> None:
     }
     texts: list[str] = []
     for entry in (model(0), model(1), model(2, "m1", base="m1", version=1, is_tally=True)):
-        core.entries_committed([commit(entry)], START)
+        core.on_entries_committed([commit(entry)], START)
         texts.append(_status(core, _watch("node1", "node2")).studies[0].text)
     assert texts == ["trains: round 1", "ends: round 2 judges its last model", "finished: it has trained one round"]
 
@@ -201,7 +208,7 @@ def test_a_study_that_needs_more_sites_than_there_are_says_so() -> None:
 def test_a_study_with_a_privacy_budget_says_how_much_of_it_is_spent() -> None:
     privacy = Privacy(trusted_sites=True, epsilon=8.0)
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
-    core.entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
+    core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [study] = _status(core, _watch("node1", "node2")).studies
     assert (study.text, study.epsilon) == ("trains: round 2; privacy: epsilon 2.3 of 8", 2.2941)
     assert [entry.epsilon for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
@@ -209,8 +216,8 @@ def test_a_study_with_a_privacy_budget_says_how_much_of_it_is_spent() -> None:
 
 def test_who_has_not_approved_a_study_is_named_there() -> None:
     core = new_core(study=None)
-    core.entries_committed([ask(StartStudy(STUDY, FIRST), "node0")], START)
-    core.entries_committed([ask(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
+    core.on_entries_committed([ask(StartStudy(STUDY, FIRST), "node0")], START)
+    core.on_entries_committed([ask(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
     [study] = _status(core, _watch("node1", "node2")).studies
     assert (study.lacks, study.approvals) == (1, "not approved by node1; refused by node2")
     assert {name: site.reason for name, site in study.sites.items()} == {
@@ -231,19 +238,19 @@ def test_every_number_of_a_status_is_one_in_json() -> None:
 
 def test_who_is_no_member_says_so_and_is_not_ready() -> None:
     core = new_core(joins=True)
-    core.members_changed(frozenset({"node1", "node2"}), _at(2.0), is_member=False)
-    [(who, wait), _] = waits(core, _watch("node1"), START)
+    core.on_members_changed(frozenset({"node1", "node2"}), _at(2.0), is_member=False)
+    [(who, wait), _] = current_waits(core, _watch("node1"), START)
     told = "waiting to be let into the cluster: p2pfl-node member add node0 --host HOST, on any other node"
     assert (who, wait.reason, wait.since) == ("node", told, START)
     assert summary(core, _watch("node1")) == "waiting to be let into the cluster"
     follow(core)
     assert not _status(core, _watch("node1")).ready
 
-    core.members_changed(frozenset({"node1", "node2"}), _at(4.0), is_member=True)
+    core.on_members_changed(frozenset({"node1", "node2"}), _at(4.0), is_member=True)
     status = _status(core, _watch("node1"))
     assert (status.ready, status.leader, [wait.who for wait in status.waiting]) == (True, "node1", ["participant"])
 
-    core.members_changed(frozenset({"node1", "node2"}), _at(7.0), is_member=False)
+    core.on_members_changed(frozenset({"node1", "node2"}), _at(7.0), is_member=False)
     status = _status(core, _watch("node1"))
     assert (status.ready, status.leader, status.summary) == (False, None, "removed from the cluster")
     assert status.waiting[0] == WaitingView("node", "removed from the cluster", 3.0, None)
@@ -262,4 +269,4 @@ def test_peers_that_come_and_go_are_watched() -> None:
     peers.set_peers(("node2", "node3"), _at(5.0))
     assert peers.states() == {"node2": "down", "node3": "down"}
     assert peers.live == frozenset()
-    assert peers.down_text(_at(6.0)) == "node2 and node3 down for 6 s"
+    assert peers.describe_down(_at(6.0)) == "node2 and node3 down for 6 s"

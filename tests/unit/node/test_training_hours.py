@@ -36,15 +36,15 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_open_and_closed_as_time_passes() -> None:
     wall = Wall("2026-06-03 21:59:30")  # a Wednesday
     hours = TrainingHours(("22:00-06:00",), wall)
-    assert hours.closed(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 30.0))
+    assert hours.blocked_until(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 30.0))
     wall.now += timedelta(seconds=30)
-    assert hours.closed(NOW) is None
+    assert hours.blocked_until(NOW) is None
     wall.now += timedelta(hours=8)
-    assert hours.closed(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 16 * 3600))
+    assert hours.blocked_until(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 16 * 3600))
 
 
 def test_the_next_window_may_be_days_ahead() -> None:
-    assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).closed(NOW) == OutsideTrainingHours(
+    assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).blocked_until(NOW) == OutsideTrainingHours(
         "Sat 00:00", Monotonic(NOW + 60 * 3600)
     )
 
@@ -52,17 +52,17 @@ def test_the_next_window_may_be_days_ahead() -> None:
 def test_other_hours_and_a_clock_that_is_set_take_effect_at_once() -> None:
     wall = Wall("2026-06-03 12:00")
     hours = TrainingHours((), wall)
-    assert hours.closed(NOW) is None
+    assert hours.blocked_until(NOW) is None
     hours.set(("22:00-06:00",))
-    assert hours.closed(NOW) is not None
+    assert hours.blocked_until(NOW) is not None
     wall.now = datetime.fromisoformat("2026-06-02 23:00")
-    assert hours.closed(NOW) is None
+    assert hours.blocked_until(NOW) is None
 
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize(("evening", "hours_left"), [("2026-03-28", 5), ("2026-06-03", 6), ("2026-10-24", 7)])
 def test_what_is_left_until_the_next_window_knows_of_summer_time(evening: str, hours_left: int) -> None:
-    closed = TrainingHours(("05:00-06:00",), Wall(f"{evening} 23:00")).closed(NOW)
+    closed = TrainingHours(("05:00-06:00",), Wall(f"{evening} 23:00")).blocked_until(NOW)
     assert closed == OutsideTrainingHours("05:00", Monotonic(NOW + hours_left * 3600))
 
 
@@ -75,5 +75,5 @@ def test_a_window_is_shorter_or_longer_by_the_hour_that_the_wall_skips_or_repeat
     opened = 0
     for wall in walls:
         hours._local_time = lambda wall=wall: wall  # type: ignore[misc]
-        opened += hours.closed(NOW) is None
+        opened += hours.blocked_until(NOW) is None
     assert opened == 6 * open_hours

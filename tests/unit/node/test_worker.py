@@ -81,7 +81,7 @@ async def test_work_under_way_can_say_something_on_the_loop(worker: WorkerThread
     go_on, said, done = threading.Event(), list[threading.Thread](), list[bool]()
 
     def work() -> bool:
-        worker.tell(lambda _: said.append(threading.current_thread()), None)
+        worker.call_on_loop(lambda _: said.append(threading.current_thread()), None)
         return go_on.wait(BOUND_S)
 
     worker.submit(work, done.append, _never)

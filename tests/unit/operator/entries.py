@@ -2,8 +2,8 @@
 
 import msgspec
 
-from appliance.common.absence import REASONS
-from appliance.common.ids import digest_of
+from appliance.common.absence import ABSENCE_TEXTS
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Rounds, TaskSettings
 from appliance.common.study import Study
@@ -18,8 +18,8 @@ def entry(version: int, accuracy: float | None = None, loss: float = 1.0, **chan
         round=version,
         term=1,
         leader="node0",
-        digest=digest_of(f"m{version}".encode()),
-        base=digest_of(f"m{version - 1}".encode()) if version else None,
+        digest=compute_digest(f"m{version}".encode()),
+        base=compute_digest(f"m{version - 1}".encode()) if version else None,
         members=5,
         updates=3,
         samples=300,
@@ -54,13 +54,13 @@ def details(study: Study = LOANS) -> StudyDetails:
         state="training",
         text="trains: round 13",
         round=12,
-        model=ModelView(12, digest_of(b"m12"), None, None),
+        model=ModelView(12, compute_digest(b"m12"), None, None),
         metrics=Metrics(0.9123, 0.3, 800, auroc=0.95),
         best=None,
         sites={
             "node0": SiteView("training"),
             "node1": SiteView("finished"),
-            "node2": SiteView("missing", REASONS["approval"]),
+            "node2": SiteView("missing", ABSENCE_TEXTS["approval"]),
         },
         watch=study.rounds.watch,
         approvals="not approved by node2",

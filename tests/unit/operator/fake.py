@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest, StudyName, Version, digest_of
+from appliance.common.ids import Digest, StudyName, Version, compute_digest
 from appliance.common.settings import Member, Operator
 from appliance.common.study import Study
-from appliance.operator.diagnostics import advised
+from appliance.operator.diagnostics import diagnose
 from appliance.operator.server import operator_api
 from appliance.operator.views import (
     CertificateView,
@@ -31,9 +31,9 @@ from tests.ports import free_ports
 from tests.unit.operator.entries import details, entry
 
 WEIGHTS = b"weights of the head"
-DIGEST = digest_of(WEIGHTS)
+DIGEST = compute_digest(WEIGHTS)
 
-STATUS = advised(
+STATUS = diagnose(
     Status(
         node="node0",
         role="leader",
@@ -65,7 +65,7 @@ STATUS = advised(
         voters=["node0", "node1", "node2"],
     )
 )
-ALONE = advised(
+ALONE = diagnose(
     msgspec.structs.replace(
         STATUS,
         role="candidate",
@@ -110,8 +110,8 @@ class FakeNode:
     def studies(self) -> list[StudyDetails]:
         return self.details
 
-    async def keep_model(self, content: bytes) -> Digest:
-        digest = digest_of(content)
+    async def store_initial_model(self, content: bytes) -> Digest:
+        digest = compute_digest(content)
         self.bytes[digest] = content
         return digest
 
@@ -120,7 +120,7 @@ class FakeNode:
         self.started.append((study, initial))
         self.details.append(details(study))
 
-    async def ask(self, request: Request) -> None:
+    async def submit_request(self, request: Request) -> None:
         self._may_refuse()
         self.asked.append(request)
         match request:
@@ -154,7 +154,7 @@ class FakeNode:
         self._require(study)
         return self.stored
 
-    async def model_of(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
+    async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, bytes]:
         self._require(study)
         for each in self.entries:
             if which in {str(each.version), each.digest} and each.digest in self.bytes:
@@ -198,5 +198,5 @@ async def served(node: FakeNode, state: Path, metrics: str | None = None) -> Asy
     os.makedirs(state, exist_ok=True)
     settings = Operator(port=free_ports(), metrics=metrics)
     async with operator_api(settings, state) as api:
-        with api.answered_by(node):
+        with api.attach(node):
             yield settings.port

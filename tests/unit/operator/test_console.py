@@ -51,7 +51,7 @@ async def test_a_viewer_gets_all_that_a_page_needs_and_then_what_is_new(tmp_path
 
 
 async def test_it_speaks_even_if_nothing_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "SAY_EVERY_S", 0.2)
+    monkeypatch.setattr(console, "KEEPALIVE_INTERVAL_S", 0.2)
     async with served(FakeNode(), tmp_path) as port, _reading(port) as answer:
         assert [(await _next(answer))[0] for _ in range(4)] == ["lineage", "history", "status", "status"]
 
@@ -70,12 +70,12 @@ async def test_the_node_is_asked_once_for_all_viewers(tmp_path: Path) -> None:
             await _next(await stack.enter_async_context(_reading(port)))
         before, began = node.looked, asyncio.get_running_loop().time()
         await asyncio.sleep(0.5)
-        looks = (asyncio.get_running_loop().time() - began) / console.LOOK_EVERY_S
+        looks = (asyncio.get_running_loop().time() - began) / console.POLL_INTERVAL_S
         assert node.looked - before <= looks + 1
 
 
 async def test_viewers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "MOST_VIEWERS", 2)
+    monkeypatch.setattr(console, "MAX_CLIENTS", 2)
     async with served(FakeNode(), tmp_path) as port:
         async with _reading(port) as first, _reading(port) as second:
             await _next(first)
@@ -91,10 +91,10 @@ async def test_viewers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 async def test_a_viewer_that_reads_nothing_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "SAY_EVERY_S", 0.0)
-    monkeypatch.setattr(console, "LOOK_EVERY_S", 0.001)
-    monkeypatch.setattr(console, "SLOW_AFTER_S", 0.2)
-    monkeypatch.setattr(console, "MOST_VIEWERS", 1)
+    monkeypatch.setattr(console, "KEEPALIVE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(console, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(console, "WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(console, "MAX_CLIENTS", 1)
     node = FakeNode()
     node.state = msgspec.structs.replace(STATUS, faults=["x" * 1_000_000])
     async with served(node, tmp_path) as port:

@@ -5,11 +5,19 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence import REASONS, Absence
+from appliance.common.absence import ABSENCE_TEXTS, Absence
 from appliance.common.ids import Monotonic
 from appliance.common.model_metadata import Gain, Metrics
-from appliance.operator.diagnostics import FirstSeenTracker, advised
-from appliance.operator.views import CertificateView, DiskView, HereView, JudgedView, QualityView, SiteView, Status
+from appliance.operator.diagnostics import FirstSeenTracker, diagnose
+from appliance.operator.views import (
+    CertificateView,
+    DiskView,
+    EvaluationView,
+    LocalEvaluationView,
+    QualityView,
+    SiteView,
+    Status,
+)
 from tests.browser.scenes import DAY, NODES, SCENES, healthy, machine, metrics_of, missing, study
 
 
@@ -22,7 +30,7 @@ def test_a_healthy_cluster_has_no_problem() -> None:
     assert (status.problems, set(status.must_be_zero.values()), status.verdict) == ([], {0}, "All is well.")
 
 
-@pytest.mark.parametrize("absence", sorted(set(REASONS) - {"hours", "repeated"}))
+@pytest.mark.parametrize("absence", sorted(set(ABSENCE_TEXTS) - {"hours", "repeated"}))
 def test_every_reason_to_be_missing_has_a_cure(absence: Absence) -> None:
     [problem] = missing(absence).problems
     assert (problem.kind, problem.node) == (f"site-{absence}", "node4")
@@ -34,7 +42,7 @@ def test_every_reason_to_be_missing_has_a_cure(absence: Absence) -> None:
 
 def _elsewhere(status: Status) -> Status:
     """Return the same cluster as ``init`` makes it: no node is a service."""
-    return advised(
+    return diagnose(
         replace(status, nodes={node: replace(each, is_service=False) for node, each in status.nodes.items()})
     )
 
@@ -141,7 +149,7 @@ def test_a_new_node_with_other_members_in_its_file_is_told_so_and_not_to_be_adde
 
 
 def test_a_sites_own_fault_is_said_once_on_its_own_node() -> None:
-    sites = {**dict.fromkeys(NODES, SiteView("finished")), "node0": SiteView("missing", REASONS["task"])}
+    sites = {**dict.fromkeys(NODES, SiteView("finished")), "node0": SiteView("missing", ABSENCE_TEXTS["task"])}
     status = healthy(sites=sites, faults=["training: no column income"])
     assert _kinds(status) == ["fault-training"]
     assert status.nodes["node0"].text == "is missing: its task failed"
@@ -170,12 +178,12 @@ def test_a_round_that_all_still_train_in_names_nobody() -> None:
 
 def test_a_model_that_never_finds_a_rare_class_is_seen_through() -> None:
     """Of 1,000 loans one is refused: 99.9 % right answers, and it finds none."""
-    judged = JudgedView(62, Metrics(0.999, 0.01, 1000, f1=0.0, auroc=0.5, average_precision=0.001))
+    judged = EvaluationView(62, Metrics(0.999, 0.01, 1000, f1=0.0, auroc=0.5, average_precision=0.001))
     quality = healthy(judged=judged, here=None).quality
     assert quality == QualityView("Right answers", "99.9 %", "F1 0.0 %; version 62, on 1,000 rows of all sites")
     quality = healthy(judged=judged, here=None, watch="auroc").quality
     assert quality == QualityView("AUROC", "50.0 %", "F1 0.0 %; version 62, on 1,000 rows of all sites")
-    quality = healthy(judged=JudgedView(62, Metrics(0.9, 0.1, 50)), here=None, watch="auroc").quality
+    quality = healthy(judged=EvaluationView(62, Metrics(0.9, 0.1, 50)), here=None, watch="auroc").quality
     assert quality == QualityView("Right answers", "90.0 %", "version 62, on 50 rows of all sites"), "no classification"
 
 
@@ -189,7 +197,7 @@ def test_why_a_node_is_down_and_who_would_part() -> None:
     }
     network = replace(healthy().network, ways=ways)
     peers = dict.fromkeys(ways, "up") | {"node3": "down"}
-    sites = {**healthy().sites, "node3": SiteView("missing", REASONS["down"])}
+    sites = {**healthy().sites, "node3": SiteView("missing", ABSENCE_TEXTS["down"])}
     found = {each.kind: each for each in healthy(network=network, peers=peers, sites=sites).problems}
     assert found["site-down"].todo.startswith("node0 can't reach it: connection refused. Start node3.")
     assert found["one-way"].what == "node0 and node2 reach each other only through node1."
@@ -200,13 +208,13 @@ def test_why_a_node_is_down_and_who_would_part() -> None:
 
 
 def test_how_good_it_is_at_this_site() -> None:
-    judged = JudgedView(62, Metrics(0.9, 0.1, 1000, f1=0.8, auroc=0.95))
-    here = HereView(62, Metrics(0.85, 0.1, 1200, f1=0.7, auroc=0.91))
+    judged = EvaluationView(62, Metrics(0.9, 0.1, 1000, f1=0.8, auroc=0.95))
+    here = LocalEvaluationView(62, Metrics(0.85, 0.1, 1200, f1=0.7, auroc=0.91))
     quality = healthy(judged=judged, here=here, watch="auroc").quality
     assert quality is not None
     assert quality.here == "91.0 % on the 1,200 rows of this site"
     # It has no row of one class, and the others still judge the newest model.
-    here = HereView(63, Metrics(0.85, 0.1, 50))
+    here = LocalEvaluationView(63, Metrics(0.85, 0.1, 50))
     quality = healthy(judged=judged, here=here, watch="auroc").quality
     assert quality is not None
     assert quality.here == "Right answers: 85.0 % on the 50 rows of this site, version 63"
@@ -226,31 +234,31 @@ def test_what_joining_is_worth_to_this_site(saved: float, error: float, said: st
     digest = "sha256:" + 64 * "0"
     gain = Gain(digest, together, alone, own, saved=saved, error=error)
     quality = healthy(
-        here=HereView(62, together, gain), studies=[replace(study(), epsilon=2.0)], study="digits"
+        here=LocalEvaluationView(62, together, gain), studies=[replace(study(), epsilon=2.0)], study="digits"
     ).quality
     assert quality is not None
     assert quality.here == f"92.2 % on the 59 rows of this site; alone 91.1 %, with its own part 91.8 %: {said}"
     why = "all its rows are of one class"
-    quality = healthy(here=HereView(62, together, Gain(digest, together, why=why))).quality
+    quality = healthy(here=LocalEvaluationView(62, together, Gain(digest, together, why=why))).quality
     assert quality is not None
     assert quality.here == f"92.2 % on the 59 rows of this site; it has no model of its own: {why}"
 
 
 def test_what_has_noise_is_said_to_have_it() -> None:
     noisy = replace(study("digits", "training"), epsilon=2.0)
-    quality = healthy(judged=JudgedView(62, Metrics(0.9, 0.1, 50)), study="digits", studies=[noisy]).quality
+    quality = healthy(judged=EvaluationView(62, Metrics(0.9, 0.1, 50)), study="digits", studies=[noisy]).quality
     assert quality is not None
     assert quality.detail == "version 62, on 50 rows of all sites, with noise"
 
 
 def test_whether_the_model_gets_better() -> None:
-    best = JudgedView(40, replace(metrics_of(40), accuracy=0.97))
-    worse, equal = (JudgedView(62, replace(metrics_of(62), accuracy=share)) for share in (0.91, 0.9695))
+    best = EvaluationView(40, replace(metrics_of(40), accuracy=0.97))
+    worse, equal = (EvaluationView(62, replace(metrics_of(62), accuracy=share)) for share in (0.91, 0.9695))
     assert healthy(best=best, judged=worse).trend == "Version 40 was better: 97.0 % right answers."
     assert healthy(best=best, judged=equal).trend == "Version 62 is as good as the best one, version 40."
-    few = JudgedView(62, replace(worse.metrics, accuracy=0.93, samples=270))
-    assert "as good as" in healthy(best=JudgedView(40, replace(few.metrics, accuracy=0.96)), judged=few).trend
-    fresh = JudgedView(1, metrics_of(1))
+    few = EvaluationView(62, replace(worse.metrics, accuracy=0.93, samples=270))
+    assert "as good as" in healthy(best=EvaluationView(40, replace(few.metrics, accuracy=0.96)), judged=few).trend
+    fresh = EvaluationView(1, metrics_of(1))
     assert {healthy(best=None, judged=judged).trend for judged in (None, fresh)} == {"No trained model is judged yet."}
     model = healthy().model
     assert model is not None
@@ -263,7 +271,7 @@ def test_a_problem_lasts_until_it_is_solved() -> None:
     full, well = replace(missing("disk"), problems=[]), replace(healthy(), problems=[])
     ages = []
     for seconds, status in ((0.0, full), (5.0, full), (6.0, well), (9.0, full), (10.0, full)):
-        dated = since.dated(advised(status), Monotonic(seconds))
+        dated = since.add_durations(diagnose(status), Monotonic(seconds))
         ages.append([problem.since_s for problem in dated.problems])
         assert dated.nodes["node4"].since_s == next(iter(ages[-1]), None)
     assert ages == [[0.0], [5.0], [], [0.0], [1.0]]
@@ -345,12 +353,12 @@ def test_a_node_that_only_the_leader_does_not_hear_is_not_down() -> None:
 
 @pytest.mark.parametrize("leader", ["node0", None])
 def test_no_network_is_blamed_for_a_node_that_is_just_back(leader: str | None) -> None:
-    sites = {**healthy().sites, "node4": SiteView("missing", REASONS["down"])}
+    sites = {**healthy().sites, "node4": SiteView("missing", ABSENCE_TEXTS["down"])}
     assert [problem for problem in healthy(sites=sites, leader=leader).problems if problem.node == "node4"] == []
 
 
 def test_a_node_that_ended_for_a_full_disk_needs_space_and_no_start() -> None:
-    sites = {**healthy().sites, "node4": SiteView("missing", REASONS["disk"])}
+    sites = {**healthy().sites, "node4": SiteView("missing", ABSENCE_TEXTS["disk"])}
     [problem] = healthy(sites=sites, peers={**dict.fromkeys(NODES[1:], "up"), "node4": "down"}).problems
     assert (problem.kind, problem.what) == ("site-disk", "node4 is missing: its disk is full.")
 

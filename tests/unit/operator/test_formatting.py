@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence import REASONS, REFUSED
+from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.operator.views import ProblemView, SiteView, Status, StudyView
 from tests.browser.scenes import NODES, healthy, study
 
@@ -74,8 +74,8 @@ def test_a_study_that_only_judges_waits_for_all_that_have_not_refused() -> None:
     sites = {
         "node0": SiteView("finished"),
         "node1": SiteView("training"),
-        "node2": SiteView("missing", REASONS["down"]),
-        "node3": SiteView("missing", REFUSED),
+        "node2": SiteView("missing", ABSENCE_TEXTS["down"]),
+        "node3": SiteView("missing", STUDY_REFUSED_TEXT),
     }
     status = healthy(studies=[replace(study(is_ending=True), only_judges=True, sites=sites)])
     assert status.underway == "Round 64: 1 of 3 have judged the model, not yet node1 and node2."

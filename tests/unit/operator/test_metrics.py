@@ -7,12 +7,12 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from appliance.common.absence import REFUSED
+from appliance.common.absence import STUDY_REFUSED_TEXT
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Member
-from appliance.operator.diagnostics import advised
-from appliance.operator.metrics import exposition
-from appliance.operator.views import JudgedView, MembersView, SiteView
+from appliance.operator.diagnostics import diagnose
+from appliance.operator.metrics import render_metrics
+from appliance.operator.views import EvaluationView, MembersView, SiteView
 from tests.browser.scenes import machine, study
 from tests.unit.operator.fake import ALONE, FakeNode
 
@@ -21,7 +21,7 @@ Disk = namedtuple("Disk", "total used free")
 
 def scrape(node: FakeNode, state: Path) -> dict[tuple[str, ...], float]:
     """Return all samples by name and labels. Each has a type, a text and, as a counter, the right name."""
-    families = list(text_string_to_metric_families(exposition(node, state).decode()))
+    families = list(text_string_to_metric_families(render_metrics(node, state).decode()))
     for family in families:
         assert family.documentation
         assert family.type in {"gauge", "counter"}
@@ -41,10 +41,10 @@ def node() -> FakeNode:
 def test_what_the_node_knows_as_numbers(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disks = {tmp_path: Disk(1000, 900, 100)}
     monkeypatch.setattr("appliance.operator.metrics.shutil.disk_usage", disks.__getitem__)
-    judged = JudgedView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
+    judged = EvaluationView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
     sites = {
         "node0": SiteView("finished"),
-        "node1": SiteView("missing", REFUSED),
+        "node1": SiteView("missing", STUDY_REFUSED_TEXT),
         "node2": SiteView("missing", "its disk is full"),
     }
     faults = ["certificate: it ends in 9 days", "state: a: b"]
@@ -61,7 +61,7 @@ def test_what_the_node_knows_as_numbers(node: FakeNode, tmp_path: Path, monkeypa
         "studies": studies,
         "study": "loans",
     }
-    node.state = advised(msgspec.structs.replace(node.state, **changed))
+    node.state = diagnose(msgspec.structs.replace(node.state, **changed))
     node.entries[-1] = msgspec.structs.replace(node.entries[-1], updates=2, members=3, duration_s=8.5)
     found = scrape(node, tmp_path)
     expected = {

@@ -14,7 +14,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Operator
-from appliance.common.study import LONGEST_BYTES
+from appliance.common.study import MAX_STUDY_BYTES
 from appliance.operator.server import operator_api
 from appliance.protocol.requests import RemoveMember, Request, RollBack
 from tests.ports import free_ports
@@ -159,7 +159,7 @@ async def test_a_study_is_started_with_a_model_that_was_given_before(
     async with api.post("/v1/studies", json={"name": "loans", "rouns": {}}) as answer:
         assert (answer.status, await answer.text()) == (400, "not a study: Object contains unknown field `rouns`\n")
     long = msgspec.structs.replace(study, description="", initial="x" * 1000, name="l" * 63)
-    options = {**study.task.options, "note": "x" * (LONGEST_BYTES - 2000)}
+    options = {**study.task.options, "note": "x" * (MAX_STUDY_BYTES - 2000)}
     long = msgspec.structs.replace(long, task=msgspec.structs.replace(study.task, options=options))
     async with api.post("/v1/studies", data=msgspec.json.encode(long)) as answer:
         assert answer.status == 204, "whatever may be committed may be asked for"
@@ -342,7 +342,7 @@ async def test_without_a_node_every_question_is_answered_with_the_reason(tmp_pat
             for path in ("/v1/status", "/healthz", "/metrics"):
                 async with session.get(f"http://127.0.0.1:{settings.port}{path}") as answer:
                     assert (answer.status, await answer.text()) == (503, f"{reason}\n")
-            subject.tell("the disk is full")
+            subject.set_unavailable_reason("the disk is full")
 
 
 async def test_json_is_whole_json(api: aiohttp.ClientSession) -> None:

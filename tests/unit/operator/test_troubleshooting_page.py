@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.common.absence import REASONS, REFUSED
+from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.rounds.aggregator_state import AggregatorPhase
 from appliance.rounds.participant_state import ParticipantPhase
 
@@ -86,7 +86,7 @@ def test_every_problem_is_explained() -> None:
     assert [words for words in problems if not any(each in WORDS for each in words)] == []
 
 
-@pytest.mark.parametrize("text", [*REASONS.values(), REFUSED])
+@pytest.mark.parametrize("text", [*ABSENCE_TEXTS.values(), STUDY_REFUSED_TEXT])
 def test_every_reason_to_be_missing_is_explained(text: str) -> None:
     assert text in SEEN
 

@@ -4,7 +4,7 @@ from datetime import datetime
 from pathlib import Path
 
 from appliance.common.settings import Identity
-from appliance.pki.authority import Authority, certificate_pem, key_pem, new_key
+from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.trust_store import TrustStore
 
 
@@ -12,8 +12,8 @@ def write_identity(folder: Path, authority: Authority, name: str, *, now: dateti
     """Write a CA certificate, a node's certificate and its key into a folder of their own."""
     home = folder / f"{name}-{authority.certificate.serial_number}"
     home.mkdir(exist_ok=True)
-    key = new_key()
-    (home / "ca.pem").write_bytes(TrustStore.of(authority).pem)
+    key = generate_key()
+    (home / "ca.pem").write_bytes(TrustStore.from_authority(authority).pem)
     (home / "node.pem").write_bytes(certificate_pem(authority.issue(name, key.public_key(), host="127.0.0.1", now=now)))
     (home / "node.key").touch(0o600)
     (home / "node.key").write_bytes(key_pem(key))

@@ -16,14 +16,14 @@ from appliance.pki.authority import (
     NODE_LIFETIME,
     Authority,
     certificate_pem,
+    csr_pem,
+    generate_key,
     key_pem,
-    new_key,
-    request_pem,
 )
-from appliance.pki.certificates import cluster_of, is_issued_by, node_name_of
+from appliance.pki.certificates import get_cluster_name, get_node_name, is_issued_by
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.trust_store import TrustStore, revoke
-from appliance.storage.secret_files import read_guarded
+from appliance.storage.secret_files import read_secret
 from tests.unit.pki.identities import write_identity
 
 AUTHORITY = Authority.create("test")
@@ -33,12 +33,12 @@ OTHER = Authority.create("test")
 def test_a_good_identity_loads(tmp_path: Path) -> None:
     identity = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node0"), "node0")
     certificate = x509.load_der_x509_certificate(identity.certificate_der)
-    assert node_name_of(certificate) == "node0"
+    assert get_node_name(certificate) == "node0"
     assert is_issued_by(certificate, AUTHORITY.certificate)
     assert not is_issued_by(certificate, OTHER.certificate)
     assert identity.expires_at == certificate.not_valid_after_utc
     assert identity.expires_at - datetime.now(UTC) > NODE_LIFETIME - timedelta(minutes=5)
-    assert cluster_of(identity.trust.authorities[0]) == "test"
+    assert get_cluster_name(identity.trust.authorities[0]) == "test"
 
 
 def _remove_ca(files: Identity) -> None:
@@ -54,7 +54,7 @@ def _open_key(files: Identity) -> None:
 
 
 def _other_key(files: Identity) -> None:
-    files.private_key.write_bytes(key_pem(new_key()))
+    files.private_key.write_bytes(key_pem(generate_key()))
 
 
 def _rsa_key(files: Identity) -> None:
@@ -71,7 +71,7 @@ def _rubbish_certificate(files: Identity) -> None:
 
 
 def _foreign_ca(files: Identity) -> None:
-    files.ca.write_bytes(TrustStore.of(OTHER).pem)
+    files.ca.write_bytes(TrustStore.from_authority(OTHER).pem)
 
 
 @pytest.mark.parametrize(
@@ -114,11 +114,11 @@ def test_files_that_an_editor_has_saved_work_as_before(tmp_path: Path, saved: Ca
     for path in (files.ca, files.certificate, files.private_key):
         path.write_bytes(saved(path.read_bytes()))
     identity = NodeIdentity.load(files, "node0")
-    identity.rely_on(identity.trust, tmp_path / "trust.pem")
+    identity.use_trust_store(identity.trust, tmp_path / "trust.pem")
     identity.server_context()
     identity.client_context()
-    news = revoke(AUTHORITY, [5], identity.trust.lists[0])
-    assert identity.trust.newer(saved(news.pem)).revoked == {5}
+    news = revoke(AUTHORITY, [5], identity.trust.crls[0])
+    assert identity.trust.with_crl(saved(news.pem)).revoked == {5}
 
 
 def test_what_tls_refuses_does_not_load(tmp_path: Path) -> None:
@@ -146,17 +146,17 @@ def test_a_certificate_out_of_its_time_is_refused(tmp_path: Path, days: int, sen
 
 
 def test_a_node_can_not_act_as_an_authority(tmp_path: Path) -> None:
-    node_key = new_key()
+    node_key = generate_key()
     node = Authority(node_key, AUTHORITY.issue("node0", node_key.public_key()))
-    forged = node.issue("node1", new_key().public_key())
+    forged = node.issue("node1", generate_key().public_key())
     assert not is_issued_by(forged, AUTHORITY.certificate)
     assert not is_issued_by(AUTHORITY.certificate, AUTHORITY.certificate)
 
 
 def test_a_request_carries_the_name_and_the_key_and_nothing_else_is_taken_from_it() -> None:
-    key = new_key()
-    certificate = AUTHORITY.issue_from_request(request_pem("node7", key), host="10.0.0.7")
-    assert node_name_of(certificate) == "node7"
+    key = generate_key()
+    certificate = AUTHORITY.issue_from_csr(csr_pem("node7", key), host="10.0.0.7")
+    assert get_node_name(certificate) == "node7"
     assert certificate.public_key() == key.public_key()
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert [str(address) for address in names.get_values_for_type(x509.IPAddress)] == ["10.0.0.7"]
@@ -169,7 +169,7 @@ def test_bad_requests_are_refused() -> None:
         extension = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
         return builder.add_extension(extension, critical=False).sign(key, SHA256()).public_bytes(Encoding.PEM)
 
-    good = new_key()
+    good = generate_key()
     for content, sentence in [
         (b"rubbish", "is not a certificate signing request"),
         (request(["node0", "node1"], good), "one node name"),
@@ -177,13 +177,13 @@ def test_bad_requests_are_refused() -> None:
         (request(["*.example"], good), "DNS name"),
     ]:
         with pytest.raises(OperatorError, match=sentence):
-            AUTHORITY.issue_from_request(content)
+            AUTHORITY.issue_from_csr(content)
 
 
 @pytest.mark.parametrize("name", ["10.0.0.1", "a..b", "-a", "a-", "*", "A", "", "a" * 64, "node_0"])
 def test_names_that_tls_can_not_carry_are_refused(name: str) -> None:
     with pytest.raises(OperatorError, match="node name"):
-        AUTHORITY.issue(name, new_key().public_key())
+        AUTHORITY.issue(name, generate_key().public_key())
 
 
 def test_an_authority_is_read_back_from_its_files() -> None:
@@ -200,6 +200,6 @@ def test_a_secret_that_others_may_read_is_refused(tmp_path: Path) -> None:
     secret.write_bytes(b"x")
     secret.chmod(0o604)
     with pytest.raises(OperatorError, match="chmod 600"):
-        read_guarded(secret)
+        read_secret(secret)
     secret.chmod(0o400)
-    assert read_guarded(secret) == b"x"
+    assert read_secret(secret) == b"x"

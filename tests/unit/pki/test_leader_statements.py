@@ -32,7 +32,7 @@ def _signed(identity: NodeIdentity, statement: ModelProposal = STATEMENT) -> Sig
 
 def _verifier(days: int = 0) -> StatementVerifier:
     now = datetime.now(UTC) + timedelta(days=days)
-    return StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
+    return StatementVerifier(TrustStore.from_authority(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
 
 
 def test_a_members_statement_is_believed(node0: NodeIdentity) -> None:
@@ -57,7 +57,7 @@ def test_foreign_and_unknown_signers_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("days", [-1, 900], ids=["not yet", "no longer"])
 def test_a_certificate_out_of_its_time_is_refused_also_from_the_cache(node0: NodeIdentity, days: int) -> None:
     times = [datetime.now(UTC), datetime.now(UTC) + timedelta(days=days)]
-    verifier = StatementVerifier(TrustStore.of(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
+    verifier = StatementVerifier(TrustStore.from_authority(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
     verifier.verify(_signed(node0))
     with pytest.raises(RemoteError, match="not valid at this time"):
         verifier.verify(_signed(node0))

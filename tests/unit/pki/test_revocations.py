@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.pki.authority import Authority, certificate_pem, key_pem, new_key
+from appliance.pki.authority import Authority, certificate_pem, generate_key, key_pem
 from appliance.pki.ca_store import CaStore
 from appliance.pki.identity import NodeIdentity
 from appliance.pki.leader_statements import StatementVerifier
-from appliance.pki.trust_store import TrustStore, parse_list, revoke
+from appliance.pki.trust_store import TrustStore, parse_crl, revoke
 from appliance.protocol.messages import LeaderKeyAnnouncement, SignedStatement, encode
 from tests.unit.pki.identities import write_identity
 
@@ -24,7 +24,7 @@ LIST = revoke(AUTHORITY, [7, 2**150])
 
 def test_a_list_comes_back_from_both_of_its_forms() -> None:
     for content in (LIST.der, LIST.pem):
-        assert parse_list(content, AUTHORITY.certificate) == LIST
+        assert parse_crl(content, AUTHORITY.certificate) == LIST
     assert (LIST.number, set(LIST.serials)) == (1, {7, 2**150})
 
 
@@ -35,7 +35,7 @@ def test_a_later_list_has_all_of_the_former_and_a_higher_number() -> None:
 
 def test_another_authoritys_list_is_refused() -> None:
     with pytest.raises(RemoteError, match="not signed by this cluster's authority"):
-        parse_list(LIST.der, OTHER.certificate)
+        parse_crl(LIST.der, OTHER.certificate)
 
 
 @given(st.integers(0, len(LIST.der) - 1), st.integers(1, 255))
@@ -43,14 +43,14 @@ def test_any_changed_byte_is_refused(place: int, change: int) -> None:
     damaged = bytearray(LIST.der)
     damaged[place] ^= change
     with pytest.raises(RemoteError):
-        parse_list(bytes(damaged), AUTHORITY.certificate)
+        parse_crl(bytes(damaged), AUTHORITY.certificate)
 
 
 @given(st.binary(max_size=300))
 def test_rubbish_is_refused_and_raises_nothing_else(content: bytes) -> None:
     for each in (content, b"-----BEGIN X509 CRL-----\n" + content, LIST.der[:40] + content):
         with pytest.raises(RemoteError):
-            parse_list(each, AUTHORITY.certificate)
+            parse_crl(each, AUTHORITY.certificate)
 
 
 def test_a_list_is_good_as_long_as_the_authority_is() -> None:
@@ -81,7 +81,9 @@ def test_tls_refuses_a_revoked_certificate_on_either_side_and_no_other(tmp_path:
     bad = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node1"), "node1")
     third = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node2"), "node2")
     _handshake(good, bad, "node0")
-    good.rely_on(good.trust.newer(revoke(AUTHORITY, [bad.serial], good.trust.lists[0]).der), tmp_path / "trust.pem")
+    good.use_trust_store(
+        good.trust.with_crl(revoke(AUTHORITY, [bad.serial], good.trust.crls[0]).der), tmp_path / "trust.pem"
+    )
     for server, client in ((good, bad), (bad, good)):
         with pytest.raises(ssl.SSLCertVerificationError, match="revoked"):
             _handshake(server, client, server.node)
@@ -90,7 +92,7 @@ def test_tls_refuses_a_revoked_certificate_on_either_side_and_no_other(tmp_path:
 
 
 def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke(tmp_path: Path) -> None:
-    both = TrustStore.of(AUTHORITY).pem + TrustStore.of(OTHER).pem
+    both = TrustStore.from_authority(AUTHORITY).pem + TrustStore.from_authority(OTHER).pem
     nodes = []
     for name, authority in (("node0", AUTHORITY), ("node1", OTHER)):
         files = write_identity(tmp_path, authority, name)
@@ -100,15 +102,17 @@ def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke
     _handshake(old, new, "node0")
     _handshake(new, old, "node1")
     for node, peer, authority in ((old, new, OTHER), (new, old, AUTHORITY)):
-        before = node.trust.lists[node.trust.authorities.index(authority.certificate)]
-        node.rely_on(node.trust.newer(revoke(authority, [peer.serial], before).pem), tmp_path / f"{node.node}.pem")
+        before = node.trust.crls[node.trust.authorities.index(authority.certificate)]
+        node.use_trust_store(
+            node.trust.with_crl(revoke(authority, [peer.serial], before).pem), tmp_path / f"{node.node}.pem"
+        )
         with pytest.raises(ssl.SSLCertVerificationError, match="revoked"):
             _handshake(node, peer, node.node)
 
 
 def test_an_authority_without_its_list_is_not_trusted(tmp_path: Path) -> None:
     """TLS could not tell whether it has revoked a certificate."""
-    (tmp_path / "ca.pem").write_bytes(TrustStore.of(AUTHORITY).pem + certificate_pem(OTHER.certificate))
+    (tmp_path / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem + certificate_pem(OTHER.certificate))
     with pytest.raises(
         OperatorError,
         match=r"ca\.pem: the authority's revocation list is missing; put the authority's ca\.pem in place",
@@ -122,7 +126,7 @@ def test_what_a_revoked_node_signs_is_not_believed(tmp_path: Path) -> None:
     signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload))
     verifier = StatementVerifier(identity.trust, "c", {"node1"})
     assert verifier.verify(signed)[0] == "node1"
-    verifier.set_trust(identity.trust.newer(revoke(AUTHORITY, [identity.serial], identity.trust.lists[0]).der))
+    verifier.set_trust(identity.trust.with_crl(revoke(AUTHORITY, [identity.serial], identity.trust.crls[0]).der))
     with pytest.raises(RemoteError, match="is revoked"):
         verifier.verify(signed)
 
@@ -130,17 +134,17 @@ def test_what_a_revoked_node_signs_is_not_believed(tmp_path: Path) -> None:
 def test_the_registry_revokes_all_of_a_node_and_one_file(tmp_path: Path) -> None:
     registry = _registry(tmp_path)
     first, second, other = (
-        registry.authority.issue(name, new_key().public_key()) for name in ("node1", "node1", "node2")
+        registry.authority.issue(name, generate_key().public_key()) for name in ("node1", "node1", "node2")
     )
     for certificate in (first, second, other):
         registry.record(certificate)
-    assert not registry.revoked.serials
+    assert not registry.crl.serials
     assert {each.serial_number for each in registry.revoke("node1")} == {first.serial_number, second.serial_number}
     assert registry.revoke("node1") == []
     file = next((tmp_path / "issued").glob("node2-*.pem"))
     assert [each.serial_number for each in registry.revoke(str(file))] == [other.serial_number]
-    assert registry.revoked.number == 3
-    assert len(registry.revoked.serials) == 3
+    assert registry.crl.number == 3
+    assert len(registry.crl.serials) == 3
 
 
 def test_the_registry_refuses_what_it_did_not_issue(tmp_path: Path) -> None:
@@ -154,7 +158,7 @@ def test_the_registry_refuses_what_it_did_not_issue(tmp_path: Path) -> None:
 
 def _registry(folder: Path) -> CaStore:
 
-    (folder / "ca.pem").write_bytes(TrustStore.of(AUTHORITY).pem)
+    (folder / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem)
     (folder / "ca.key").touch(0o600)
     (folder / "ca.key").write_bytes(key_pem(AUTHORITY.key))
     return CaStore.open(folder)

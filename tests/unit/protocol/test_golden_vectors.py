@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from appliance.common.errors import RemoteError
 from appliance.protocol import base, messages
 from appliance.protocol.base import wire_tag
-from appliance.protocol.log_entries import read_entry
+from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
 from tests.vectors.make_messages import FILE, MESSAGES, Message, name_of
 
@@ -23,7 +23,7 @@ DECODERS: dict[str, Callable[[bytes], object]] = {
     "statement": messages.decode_statement,
     "to leader": messages.decode_to_leader,
     "to participant": messages.decode_to_participant,
-    "entry": read_entry,
+    "entry": decode_entry_payload,
 }
 CASES = [(family, message) for family, members in MESSAGES.items() for message in members]
 

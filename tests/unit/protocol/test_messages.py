@@ -8,12 +8,12 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.common.absence import REASONS
+from appliance.common.absence import ABSENCE_TEXTS
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.model_metadata import Encoding, RoundKind
 from appliance.common.settings import TaskSettings
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.protocol import messages
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -70,12 +70,12 @@ samples = st.integers(0, 10**12)
 encodings = st.sampled_from(get_args(Encoding))
 update_ids = st.binary(min_size=16, max_size=16)
 rosters = st.lists(names, max_size=3).map(tuple)
-absences = st.sampled_from(sorted(REASONS))
+absences = st.sampled_from(sorted(ABSENCE_TEXTS))
 
 options = st.dictionaries(texts, texts | st.integers(-(2**63), 2**63 - 1) | st.lists(texts, max_size=3), max_size=3)
 studies = st.builds(Study, names, texts, task=st.builds(TaskSettings, data=names, options=options))
 requests = st.one_of(
-    st.builds(StartStudy, studies, st.builds(FirstModel, digests, texts)),
+    st.builds(StartStudy, studies, st.builds(InitialModel, digests, texts)),
     st.builds(SetApproval, names, digests, st.booleans()),
     st.builds(SetStudyState, names, st.sampled_from(["pause", "resume", "stop", "delete"])),
     st.builds(RollBack, numbers),

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from appliance.common.model_metadata import GlobalModel, Metrics
-from appliance.common.study import FirstModel
+from appliance.common.study import InitialModel
 from appliance.protocol.base import wire_tag
 from appliance.protocol.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
 from appliance.protocol.requests import CommittedChange, LegacyEntryPart, Request
@@ -32,7 +32,7 @@ def test_a_message(kind: type[msgspec.Struct]) -> None:
 
 
 def test_what_stands_in_them() -> None:
-    _has_all(FirstModel, _rows("`StartStudy`"))
+    _has_all(InitialModel, _rows("`StartStudy`"))
     _has_all(Metrics, _rows(" metrics "))
     _has_all(GlobalModel, re.sub(r"(?s).*\*\*`GlobalModel`\*\*(.*?)\n## .*", r"\1", PAGE))
 

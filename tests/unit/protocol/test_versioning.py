@@ -11,7 +11,7 @@ from appliance.common.study import Study
 from appliance.protocol import versioning
 from appliance.protocol.messages import ForwardedRequest, ModelStoredAck, RoundAnnouncement, SealingParameters
 from appliance.protocol.requests import CommittedChange, RollBack
-from appliance.protocol.versioning import fitted, is_known, news_in
+from appliance.protocol.versioning import downgrade_to, is_supported, required_features
 
 SEEDS = range(50)
 NUMBERS = range(1, 5)
@@ -21,20 +21,20 @@ NUMBERS = range(1, 5)
 def new(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """The table, as a test wants it."""
     table: dict[str, int] = {}
-    monkeypatch.setattr(versioning, "NEW", table)
+    monkeypatch.setattr(versioning, "FEATURE_VERSIONS", table)
     return table
 
 
 def test_all_that_is_declared_is_for_this_release_or_the_next() -> None:
-    assert all(1 < number <= versioning.PROTOCOL + 1 for number in versioning.NEW.values())
+    assert all(1 < number <= versioning.PROTOCOL_VERSION + 1 for number in versioning.FEATURE_VERSIONS.values())
 
 
 def test_what_a_study_or_a_request_has_of_it(new: dict[str, int]) -> None:
     study = Study("s", privacy=Privacy(exchange="sum"), task=TaskSettings(options={"columns": [{"xyz": 1}]}))
     new |= {'privacy.exchange = "sum"': 2, "task.options.columns.xyz": 3, "privacy.xyz": 4, "RollBack": 5}
-    assert news_in(study) == {'privacy.exchange = "sum"': 2, "task.options.columns.xyz": 3}
-    assert news_in(Study("s")) == {}
-    assert news_in(RollBack(1)) == {"RollBack": 5}
+    assert required_features(study) == {'privacy.exchange = "sum"': 2, "task.options.columns.xyz": 3}
+    assert required_features(Study("s")) == {}
+    assert required_features(RollBack(1)) == {"RollBack": 5}
 
 
 def test_parts_of_a_message_are_fitted_too(new: dict[str, int]) -> None:
@@ -42,16 +42,18 @@ def test_parts_of_a_message_are_fitted_too(new: dict[str, int]) -> None:
     terms = SealingParameters(bytes(256), deliver=True, encoding="int8")
     opening = RoundAnnouncement("c", "a", 1, 1, 1, digest, "s", bytes(32), 1, 1, 1, 1.0, terms)
     new["Opening.sealed.encoding"] = 2
-    assert fitted(opening, 2) == opening
-    assert fitted(opening, 1) == msgspec.structs.replace(opening, sealed=msgspec.structs.replace(terms, encoding=UNSET))
+    assert downgrade_to(opening, 2) == opening
+    assert downgrade_to(opening, 1) == msgspec.structs.replace(
+        opening, sealed=msgspec.structs.replace(terms, encoding=UNSET)
+    )
 
 
 def test_what_somebody_asks_for_stays_whole(new: dict[str, int]) -> None:
     new |= {"RollBack.version": 2, "Steer.to": 2, "Stored": 2}
     asked = ForwardedRequest(bytes(16), RollBack(1))
-    assert fitted(asked, 1) == asked
-    assert not is_known(ModelStoredAck(1, 1, "sha256:" + "0" * 64), 1)
-    assert is_known(asked, 1)
+    assert downgrade_to(asked, 1) == asked
+    assert not is_supported(ModelStoredAck(1, 1, "sha256:" + "0" * 64), 1)
+    assert is_supported(asked, 1)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -68,10 +70,10 @@ def test_an_older_node_reads_what_is_fitted_for_it(new: dict[str, int], seed: in
     used = {name: place for place, name in enumerate(since) if chance.random() < 0.8}
     message = told_by(NUMBERS[-1])(**used)
     for number in NUMBERS:
-        read = msgspec.msgpack.decode(msgspec.msgpack.encode(fitted(message, number)), type=told_by(number))
+        read = msgspec.msgpack.decode(msgspec.msgpack.encode(downgrade_to(message, number)), type=told_by(number))
         assert msgspec.to_builtins(read) == {"type": "Told"} | {k: v for k, v in used.items() if since[k] <= number}
 
 
 def test_nothing_is_written_that_nobody_uses() -> None:
     committed = CommittedChange(bytes(16), "a", 0.0, RollBack(1))  # type: ignore[arg-type]
-    assert fitted(committed, 1) == committed
+    assert downgrade_to(committed, 1) == committed

@@ -4,7 +4,7 @@ import ast
 from pathlib import Path
 from typing import get_args
 
-from appliance.protocol.log_entries import Said
+from appliance.protocol.log_entries import EntryPayload
 from appliance.protocol.messages import LeaderStatement, MeshMessage, ToLeader, ToParticipant
 from appliance.protocol.requests import Change, Request
 
@@ -20,5 +20,5 @@ def test_each_struct_on_the_wire_declares_a_literal_tag():
         for keyword in node.keywords
         if keyword.arg == "tag" and isinstance(ast.literal_eval(keyword.value), str)
     }
-    unions = (MeshMessage, LeaderStatement, ToLeader, ToParticipant, Request, Change, Said)
+    unions = (MeshMessage, LeaderStatement, ToLeader, ToParticipant, Request, Change, EntryPayload)
     assert {(kind.__module__, kind.__name__) for union in unions for kind in get_args(union)} <= declared

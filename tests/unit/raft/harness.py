@@ -9,14 +9,14 @@ from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING
-from appliance.raft.membership import Membership, alternatives
+from appliance.raft.hash_chain import GENESIS
+from appliance.raft.membership import Membership, bootstrap_alternatives
 from appliance.raft.messages import (
-    NOTHING,
+    NULL_ENTRY_ID,
     AppendEntries,
     AppendEntriesReply,
-    End,
     Entry,
+    EntryId,
     Index,
     QuorumCertificate,
     RaftMessage,
@@ -26,7 +26,7 @@ from appliance.raft.messages import (
     Vote,
 )
 from appliance.raft.proposal import Objection
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role, RoleChange
 from appliance.raft.snapshot import PersistedLog, Snapshot
 from tests.simulation.raft.disk import Disk
@@ -44,7 +44,7 @@ def entries(*terms: Term) -> list[Entry]:
 
 def members(size: int, *, guarded: bool = False) -> Membership:
     """Return the voters a, b, c, ... By default a majority of them is enough, as in the papers."""
-    return membership.of("abcdefg"[:size], guarded=guarded)
+    return membership.make_membership("abcdefg"[:size], bft_mode=guarded)
 
 
 def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
@@ -54,7 +54,7 @@ def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState 
         bootstrap=members(size),
         settings=Consensus(),
         hard_state=state or HardState(log[-1].term if log else 0),
-        kept=PersistedLog(log),
+        persisted=PersistedLog(log),
         random=random.Random(name),
         now=T0,
         keys=VirtualKeys(name),
@@ -63,13 +63,13 @@ def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState 
 
 def election_due(raft: Raft) -> Monotonic:
     """Return when a core stands (again); its next deadline may be to ask once more who has not answered."""
-    return raft._roles._timeout.due
+    return raft._roles._election_timer.due
 
 
 def asked(raft: Raft) -> RequestVote:
     """Return what a candidate asks the voters for now."""
-    assert raft._roles.candidacy is not None
-    return raft._roles.candidacy.request
+    assert raft._roles.campaign is not None
+    return raft._roles.campaign.request
 
 
 def grant(raft: Raft, *voters: NodeName) -> None:
@@ -77,8 +77,8 @@ def grant(raft: Raft, *voters: NodeName) -> None:
     for voter in voters:
         if raft.role is Role.CANDIDATE:
             request = asked(raft)
-            signature = VirtualKeys(voter).sign(content_of(request.claim(raft._node)))
-            raft.step(voter, RequestVoteReply(request.term, request.trial, True, signature, request.mark.end), T0)
+            signature = VirtualKeys(voter).sign(encode_vote(request.to_vote(raft._node)))
+            raft.step(voter, RequestVoteReply(request.term, request.trial, True, signature, request.mark.entry_id), T0)
 
 
 def candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
@@ -113,7 +113,7 @@ def in_state(state: str) -> Raft:
 
 def signed(claim: Vote, *names: NodeName) -> QuorumCertificate:
     """Return a claim with the signatures of some nodes."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in names})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in names})
 
 
 def request(
@@ -122,27 +122,27 @@ def request(
     term: Term,
     *,
     trial: bool = False,
-    end: End = NOTHING,
+    end: EntryId = NULL_ENTRY_ID,
     proven: QuorumCertificate | None = None,
 ) -> RequestVote:
     """Return what a candidate asks a core: all let it stand in this term; in a trial, in the one before.
 
     ``end`` is that of its log; ``proven`` shows its latest proven mark.
     """
-    key, mark = raft.voters.key, BEGINNING if proven is None else proven.claim.mark
+    key, mark = raft.voters.key, GENESIS if proven is None else proven.claim.mark
     risen = signed(Vote("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
     return RequestVote(term, trial, end[1], end[0], key, mark, proven, risen)
 
 
 def follow(raft: Raft, leader: NodeName, term: Term, now: Monotonic = T0) -> None:
     """Show a core that all its voters have elected a leader."""
-    raft.step(leader, signed(Vote("vote", raft.voters.key, BEGINNING, term, leader), *raft.voters.voters), now)
+    raft.step(leader, signed(Vote("vote", raft.voters.key, GENESIS, term, leader), *raft.voters.voters), now)
     assert (raft.leader, raft.term) == (leader, term)
 
 
 def appended(raft: Raft, *new: Entry, after: Index = 0) -> AppendEntries:
     """Return what the leader that a core follows sends it, after an entry that both have."""
-    mark = raft.log.mark_at(after)
+    mark = raft.log.point_at(after)
     assert mark is not None
     return AppendEntries(raft.term, mark, raft.voters.key, new, after + len(new))
 
@@ -152,11 +152,14 @@ def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
     held = raft.log.last_index if upto is None else upto
     for name in followers:
         raft.step(name, AppendEntriesReply(raft.term, True, held, 0), T0)
-    while raft._leadership is not None and raft.log.commit < (mark := raft._leadership._collector.mark).index <= held:
+    while (
+        raft._leader_state is not None
+        and raft.log.commit < (mark := raft._leader_state._collector.target_point).index <= held
+    ):
         before = raft.log.commit
         for claim in (Vote("held", raft.voters.key, mark), Vote("sure", raft.voters.key, mark)):
             for name in followers:
-                raft.step(name, SignedVote(claim, VirtualKeys(name).sign(content_of(claim))), T0)
+                raft.step(name, SignedVote(claim, VirtualKeys(name).sign(encode_vote(claim))), T0)
         if raft.log.commit == before:
             return
 
@@ -166,7 +169,7 @@ def led(size: int) -> "Bench":
     bench = Bench(size)
     bench.stand("a")
     bench.pass_time(2 * HEARTBEAT)
-    assert bench.nodes["a"].settled
+    assert bench.nodes["a"].is_established_leader
     return bench
 
 
@@ -219,18 +222,18 @@ class Bench:
             bootstrap=disk.bootstrap,
             settings=Consensus(),
             hard_state=disk.state,
-            kept=disk.kept,
+            persisted=disk.kept,
             random=random.Random(seed),
             now=self.now,
             keys=VirtualKeys(name),
-            others=alternatives(disk.bootstrap, name, name),
+            alternatives=bootstrap_alternatives(disk.bootstrap, name, name),
         )
         self.applied[name], self.changes[name] = [], []
         return raft
 
     def join(self, name: NodeName) -> None:
         """Start a node that belongs to no cluster yet; its operator has told it who the members are."""
-        self.disks[name] = Disk(membership.of(self.nodes.keys() - {name}, guarded=False))
+        self.disks[name] = Disk(membership.make_membership(self.nodes.keys() - {name}, bft_mode=False))
         self.start(name)
 
     def sign_life(self) -> None:
@@ -238,7 +241,7 @@ class Bench:
         for name, raft in self.nodes.items():
             for other in self.nodes.keys() - {name}:
                 if self._arrives(name, other):
-                    self.nodes[other].step(name, raft.sign_of_life(), self.now)
+                    self.nodes[other].step(name, raft.build_ping(), self.now)
         self.settle()
 
     def replace_disk(self, name: NodeName, disk: Disk) -> None:
@@ -263,11 +266,11 @@ class Bench:
                 ready = raft.ready()
                 for step in self.disks[name].steps(ready):
                     step()
-                if ready.restored is not None:
-                    self.restored.append((name, ready.restored))
-                for source in ready.fetch:
+                if ready.snapshot is not None:
+                    self.restored.append((name, ready.snapshot))
+                for source in ready.fetch_from:
                     if self._arrives(name, source) and (snapshot := self.nodes[source].log.snapshot) is not None:
-                        raft.install(source, snapshot, self.now)
+                        raft.install_snapshot(source, snapshot, self.now)
                         busy = True
                 self.applied[name] += ready.committed
                 self.changes[name] += ready.role_changes

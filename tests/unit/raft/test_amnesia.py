@@ -7,7 +7,7 @@ import pytest
 from appliance.raft import membership
 from appliance.raft.election import ElectionOutcome, Tally
 from appliance.raft.fault_detection import AmnesiaDetector, LostEntries
-from appliance.raft.messages import NOTHING, Ping, QuorumCertificate, Vote
+from appliance.raft.messages import NULL_ENTRY_ID, Ping, QuorumCertificate, Vote
 from tests.simulation.raft.disk import Disk
 from tests.unit.raft.harness import HEARTBEAT, TIMEOUT, Bench, leading, led, members, signed
 
@@ -89,7 +89,7 @@ def test_an_emptied_node_that_waits_to_join_helps_nobody_to_lead() -> None:
     bench = led(3)
     bench.down = {"c"}
     for name in "cb":
-        bench.nodes["a"].remove(name, bench.now)
+        bench.nodes["a"].remove_member(name, bench.now)
         bench.settle()
         bench.pass_time(HEARTBEAT)
     assert set(bench.nodes["a"].voters.voters) == {"a"}
@@ -107,30 +107,30 @@ def test_all_know_whose_disk_went_back_until_it_is_filled() -> None:
     empty(bench, "b")
     bench.cut("a", "b")
     bench.sign_life()
-    assert [raft.losses for raft in bench.nodes.values()] == [[], [], [LostEntries("b", 4, 0)]]
+    assert [raft.amnesia_faults for raft in bench.nodes.values()] == [[], [], [LostEntries("b", 4, 0)]]
     bench.cuts = set()
     bench.pass_time(10 * TIMEOUT)
     bench.sign_life()
-    assert [raft.losses for raft in bench.nodes.values()] == [[], [], []]
+    assert [raft.amnesia_faults for raft in bench.nodes.values()] == [[], [], []]
 
 
 def test_only_who_starts_with_less_than_it_was_sure_of_has_forgotten() -> None:
     memory, raft = AmnesiaDetector({}), leading(3)
-    mark, before = raft.log.last_mark, (1, 1)
+    mark, before = raft.log.last_point, (1, 1)
     for name in "abc":
-        memory.hear(name, Ping(b"first", before))
-    memory.learn(signed(Vote("held", raft.voters.key, mark), "a", "b"))
-    memory.learn(signed(Vote("sure", raft.voters.key, mark), "b", "c"))
-    assert [memory.is_sound(name, before) for name in "abc"] == [True, False, False]
+        memory.on_ping(name, Ping(b"first", before))
+    memory.record_qc(signed(Vote("held", raft.voters.key, mark), "a", "b"))
+    memory.record_qc(signed(Vote("sure", raft.voters.key, mark), "b", "c"))
+    assert [memory.is_intact(name, before) for name in "abc"] == [True, False, False]
     for name in "abc":
-        memory.hear(name, Ping(b"first", before))
-    assert memory.losses == [], "a sign of life may come late"
+        memory.on_ping(name, Ping(b"first", before))
+    assert memory.faults == [], "a sign of life may come late"
     for name in "abc":
-        memory.hear(name, Ping(b"second", before))
-    assert memory.losses == [LostEntries("b", mark.index, 1), LostEntries("c", mark.index, 1)]
-    memory.keep_only("ac")
-    assert memory.losses == [LostEntries("c", mark.index, 1)]
-    assert memory.is_sound("b", NOTHING), "who is added again begins with an empty log"
+        memory.on_ping(name, Ping(b"second", before))
+    assert memory.faults == [LostEntries("b", mark.index, 1), LostEntries("c", mark.index, 1)]
+    memory.retain("ac")
+    assert memory.faults == [LostEntries("c", mark.index, 1)]
+    assert memory.is_intact("b", NULL_ENTRY_ID), "who is added again begins with an empty log"
 
 
 @pytest.mark.parametrize(
@@ -155,13 +155,13 @@ def test_forgetful_voters_count_as_liars_unless_all_give_their_vote(
     """Each committed entry is on one of the others at least, as long as the forgetful ones are no quorum."""
     tally = Tally(members(size, guarded=guarded))
     for voter in sound + forgetful:
-        tally.record(voter, True, forgetful=voter in forgetful)
+        tally.record(voter, True, amnesiac=voter in forgetful)
     assert tally.outcome is outcome
 
 
 def empty_to_join(bench: Bench, name: str) -> None:
     """Start a node with an empty folder and ``join = true``."""
-    bench.replace_disk(name, Disk(membership.of(bench.nodes.keys() - {name})))
+    bench.replace_disk(name, Disk(membership.make_membership(bench.nodes.keys() - {name})))
 
 
 def test_an_emptied_node_that_joins_does_not_vote_on_an_old_certificate() -> None:
@@ -191,7 +191,7 @@ def test_an_emptied_node_that_joins_does_not_vote_on_its_old_promotion() -> None
     bench = settled(2, guarded=True)
     bench.join("c")
     empty_to_join(bench, "c")
-    bench.nodes["a"].add("c", "c", bench.now)
+    bench.nodes["a"].add_learner("c", "c", bench.now)
     bench.pass_time(2 * TIMEOUT)
     bench.down = {"b"}
     bench.propose("a", b"on a and c")

@@ -11,7 +11,7 @@ from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, following
+from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import (
@@ -25,7 +25,7 @@ from appliance.raft.messages import (
     Vote,
 )
 from appliance.raft.snapshot import PersistedLog, Snapshot
-from appliance.raft.timers import PERIODS
+from appliance.raft.timers import MAX_LEASE_PERIODS
 from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
@@ -59,7 +59,7 @@ def test_the_proof_of_one_mark_shows_no_other() -> None:
 
 def test_nobody_leads_with_the_votes_for_another() -> None:
     raft = core("a", 3)
-    votes = signed(Vote("vote", raft.voters.key, BEGINNING, 1, "b"), "b", "c")
+    votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "b"), "b", "c")
     raft.step("c", votes, T0)
     assert raft.leader is None
     raft.step("b", votes, T0)
@@ -92,8 +92,8 @@ def test_a_vote_is_saved_though_the_term_was_before() -> None:
 def test_nobody_votes_for_who_counts_the_votes_of_former_voters() -> None:
     cluster = Lasting("abcd")
     trial, _ = cluster.elect(1)
-    after = membership.of("abce")
-    mark = cluster.append(1, BEGINNING, first(1), Entry(2, 1, "members", encode_membership(after)))
+    after = membership.make_membership("abce")
+    mark = cluster.append(1, GENESIS, first(1), Entry(2, 1, "members", encode_membership(after)))
     cluster.commit(mark, "abcd", "abcd")
     proof = cluster.signed(Vote("sure", cluster.key, mark))
     voted = []
@@ -117,7 +117,7 @@ def test_who_forsakes_a_leader_lets_another_stand() -> None:
     follow(raft, "b", 1)
     asked = request(raft, "c", 2, trial=True)
     raft.step("c", asked, T0)
-    raft.forsake()
+    raft.revoke_lease()
     raft.step("c", asked, T0)
     assert granted(raft) == [False, True]
 
@@ -125,7 +125,7 @@ def test_who_forsakes_a_leader_lets_another_stand() -> None:
 def test_a_restored_lease_protects_the_leader_again() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
-    raft.forsake()
+    raft.revoke_lease()
     raft.restore_lease()
     raft.step("c", request(raft, "c", 2, trial=True), T0)
     assert granted(raft) == [False]
@@ -134,7 +134,7 @@ def test_a_restored_lease_protects_the_leader_again() -> None:
 def test_a_leader_that_only_says_that_it_lives_is_left_after_two_periods() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
-    end, due = PERIODS * Consensus().period_s, []
+    end, due = MAX_LEASE_PERIODS * Consensus().period_s, []
     for now in (end - TIMEOUT, end - HEARTBEAT, end + HEARTBEAT, end + TIMEOUT):
         raft.step("b", appended(raft), Monotonic(now))
         due.append(raft.next_deadline)
@@ -152,11 +152,11 @@ def test_what_is_committed_elsewhere_commits_no_entry_of_this_log() -> None:
     raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
     raft.step("a", signed(Vote("sure", raft.voters.key, LogPoint(1, 1, b"another")), "a", "c"), T0)
     assert raft.log.commit == 0
-    raft.step("a", signed(Vote("sure", raft.voters.key, raft.log.last_mark), "a", "c"), T0)
+    raft.step("a", signed(Vote("sure", raft.voters.key, raft.log.last_point), "a", "c"), T0)
     assert raft.log.commit == 1
 
 
-@pytest.mark.parametrize(("mark", "signed_for"), [(BEGINNING, [1]), (LogPoint(1, 1, b"proven"), [])])
+@pytest.mark.parametrize(("mark", "signed_for"), [(GENESIS, [1]), (LogPoint(1, 1, b"proven"), [])])
 def test_nobody_signs_for_a_leader_whose_log_lacks_what_its_voters_named(mark: LogPoint, signed_for: list[int]) -> None:
     raft = core("b", 3)
     raft.step("a", signed(Vote("vote", raft.voters.key, mark, 2, "a"), "a", "c"), T0)
@@ -194,7 +194,7 @@ def test_a_term_begins_with_its_leaders_name_and_signatures_cover_all(entry: Ent
 
 def test_who_was_caught_is_followed_no_more_in_its_term() -> None:
     raft = core("b", 3)
-    votes = signed(Vote("vote", raft.voters.key, BEGINNING, 1, "a"), "a", "c")
+    votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "a"), "a", "c")
     raft.step("a", votes, T0)
     with pytest.raises(RemoteError):
         raft.step("a", appended(raft, Entry(1, 1, "leads", b"c")), T0)
@@ -204,13 +204,13 @@ def test_who_was_caught_is_followed_no_more_in_its_term() -> None:
 
 def test_a_mark_names_all_entries_before_it() -> None:
     last = Entry(2, 1, "data", b"x")
-    one, other = (following(BEGINNING, Entry(1, 1, "leads", name)) for name in (b"a", b"b"))
-    assert following(one, last) != following(other, last)
+    one, other = (next_point(GENESIS, Entry(1, 1, "leads", name)) for name in (b"a", b"b"))
+    assert next_point(one, last) != next_point(other, last)
 
 
 def test_a_leader_refuses_a_signature_that_is_not_the_senders() -> None:
     raft = leading(3)
-    claim = Vote("held", raft.voters.key, raft.log.last_mark)
+    claim = Vote("held", raft.voters.key, raft.log.last_point)
     with pytest.raises(RemoteError, match="not the sender's"):
         raft.step("b", SignedVote(claim, signed(claim, "c").signatures["c"]), T0)
 
@@ -218,9 +218,9 @@ def test_a_leader_refuses_a_signature_that_is_not_the_senders() -> None:
 def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
     raft = core("b", 5)
     follow(raft, "a", 1)
-    guarded = encode_membership(raft.voters.against_liars())
+    guarded = encode_membership(raft.voters.with_bft())
     raft.step("a", appended(raft, LEADS, Entry(2, 1, "members", guarded)), T0)
-    claim = Vote("sure", raft.voters.key, raft.log.last_mark)
+    claim = Vote("sure", raft.voters.key, raft.log.last_point)
     commits = []
     for names in ("acd", "acde"):
         raft.step("a", signed(claim, *names), T0)
@@ -230,8 +230,8 @@ def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
 
 def test_only_what_a_quorum_was_sure_of_changes_the_voters() -> None:
     raft = core("a", 3)
-    before, entry = following(BEGINNING, LEADS), Entry(2, 1, "members", encode_membership(members(4)))
-    mark = following(before, entry)
+    before, entry = next_point(GENESIS, LEADS), Entry(2, 1, "members", encode_membership(members(4)))
+    mark = next_point(before, entry)
 
     def show(kind: Literal["held", "sure"], mark: LogPoint, *names: str) -> None:
         raft.step("z", CertifiedConfigChange(before, entry, (), signed(Vote(kind, members(3).key, mark), *names)), T0)
@@ -254,7 +254,7 @@ def test_nobody_is_to_stand_before_it_has_acknowledged_all() -> None:
     heirs = []
     for index in (upto, upto + 1):
         raft.step("b", AppendEntriesReply(1, True, index, upto), T0)
-        raft.transfer(T0, "b")
+        raft.transfer_leadership(T0, "b")
         heirs.append([message.heir for _, message in raft.ready().messages if isinstance(message, TimeoutNow)])
     assert heirs == [[], ["b"]]
 
@@ -278,10 +278,10 @@ def test_no_learner_votes_before_the_first_entry_of_the_term_is_committed() -> N
 
 def test_a_snapshot_stays_as_it_is() -> None:
     snapshot = Snapshot(1, 1, members(3), {"a": 1}, "a", {}, b"")
-    log = Log(PersistedLog((), snapshot.mark, snapshot), 1, members(3))
+    log = Log(PersistedLog((), snapshot.point, snapshot), 1, members(3))
     log.append([Entry(2, 2, "leads", b"a")])
-    log.advance(2)
-    assert (log.turns.of("a"), snapshot.turns) == (2, {"a": 1})
+    log.commit_to(2)
+    assert (log.turns.terms_led("a"), snapshot.turns) == (2, {"a": 1})
 
 
 @pytest.mark.parametrize("is_whole", [True, False])
@@ -290,12 +290,12 @@ def test_a_log_that_went_back_is_no_heirs(is_whole: bool) -> None:
     accept(raft, "b", "c")
     raft.step("b", AppendEntriesReply(1, is_whole, raft.log.last_index, 0), T0)
     raft.ready()
-    raft.transfer(T0, "b")
+    raft.transfer_leadership(T0, "b")
     assert any(isinstance(message, TimeoutNow) for _, message in raft.ready().messages) == is_whole
 
 
 def test_an_answer_to_an_earlier_leader_is_ignored() -> None:
     raft = leading(3, entries(1))
     raft.step("b", AppendEntriesReply(1, True, 9, 0), T0)
-    raft.transfer(T0, "b")
+    raft.transfer_leadership(T0, "b")
     assert not any(isinstance(message, TimeoutNow) for _, message in raft.ready().messages)

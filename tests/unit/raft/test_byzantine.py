@@ -6,13 +6,13 @@ from collections.abc import Iterable
 import pytest
 
 from appliance.common.errors import RemoteError
-from appliance.common.ids import LAST_TERM, Monotonic, NodeName
+from appliance.common.ids import MAX_TERM, Monotonic, NodeName
 from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.certified_state import CertifiedState
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, following
+from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -25,7 +25,7 @@ from appliance.raft.messages import (
     SignedVote,
     Vote,
 )
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import PersistedLog
 from tests.simulation.raft.byzantine import UNREADABLE, accepts
@@ -36,9 +36,9 @@ from tests.simulation.raft.world import World
 from tests.unit.raft.harness import waiting_for
 
 LIAR = VirtualKeys("e")
-KEY = membership.of("abcde").key
+KEY = membership.make_membership("abcde").key
 FIRST = Entry(1, 1, "leads", b"e")
-AT_FIRST = following(BEGINNING, FIRST)
+AT_FIRST = next_point(GENESIS, FIRST)
 
 
 class Cluster:
@@ -52,17 +52,17 @@ class Cluster:
         self.nodes = {name: self._start(name) for name in "abcd"}
 
     def _start(self, name: NodeName) -> Raft:
-        disk = Disk(membership.of("abcde"))
+        disk = Disk(membership.make_membership("abcde"))
         return Raft(
             node=name,
             bootstrap=disk.bootstrap,
             settings=Consensus(),
             hard_state=disk.state,
-            kept=PersistedLog(),
+            persisted=PersistedLog(),
             random=random.Random(name),
             now=self.now,
             keys=VirtualKeys(name),
-            accepts=accepts,
+            is_well_formed=accepts,
         )
 
     def say(self, message: RaftMessage, to: Iterable[NodeName] = "abcd") -> None:
@@ -89,14 +89,14 @@ class Cluster:
     def _help(self, name: NodeName, message: RaftMessage) -> None:
         """The liar signs all that honest candidates and leaders ask for."""
         if isinstance(message, RequestVote):
-            signature = LIAR.sign(content_of(message.claim(name)))
+            signature = LIAR.sign(encode_vote(message.to_vote(name)))
             self.nodes[name].step("e", RequestVoteReply(message.term, message.trial, True, signature), self.now)
         if isinstance(message, AppendEntries):
             index = message.previous.index + len(message.entries)
             self.nodes[name].step("e", AppendEntriesReply(message.term, True, index, 0), self.now)
-            mark = self.nodes[name].log.mark_at(message.wanted)
+            mark = self.nodes[name].log.point_at(message.wanted)
             for claim in () if mark is None else (Vote("held", KEY, mark), Vote("sure", KEY, mark)):
-                self.nodes[name].step("e", SignedVote(claim, LIAR.sign(content_of(claim))), self.now)
+                self.nodes[name].step("e", SignedVote(claim, LIAR.sign(encode_vote(claim))), self.now)
 
     def pass_time(self, seconds: float, who: Iterable[NodeName] = "abcd") -> None:
         for _ in range(int(seconds / 0.05)):
@@ -108,33 +108,33 @@ class Cluster:
 
     def signed(self, claim: Vote) -> QuorumCertificate:
         """Return what the liar can show of a claim: its own signature, and what it was sent."""
-        found = {"e": LIAR.sign(content_of(claim))}
+        found = {"e": LIAR.sign(encode_vote(claim))}
         for name, message in self.to_liar:
             signature = message.signature if isinstance(message, SignedVote | RequestVoteReply) else b""
-            if signature and VirtualKeys(name).has_signed(name, content_of(claim), signature):
+            if signature and VirtualKeys(name).verify(name, encode_vote(claim), signature):
                 found[name] = signature
         return QuorumCertificate(claim, found)
 
     def elect_liar(self) -> None:
         """The liar is elected as anybody may be."""
-        self.say(RequestVote(1, True, 0, 0, KEY, BEGINNING, None, None))
-        trial = self.signed(Vote("trial", KEY, BEGINNING, 1, "e"))
-        self.say(RequestVote(1, False, 0, 0, KEY, BEGINNING, None, trial))
-        self.say(self.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
+        self.say(RequestVote(1, True, 0, 0, KEY, GENESIS, None, None))
+        trial = self.signed(Vote("trial", KEY, GENESIS, 1, "e"))
+        self.say(RequestVote(1, False, 0, 0, KEY, GENESIS, None, trial))
+        self.say(self.signed(Vote("vote", KEY, GENESIS, 1, "e")))
 
 
 def test_nobody_follows_a_leader_without_votes() -> None:
     cluster = Cluster()
-    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST,), 1))
-    cluster.say(cluster.signed(Vote("vote", KEY, BEGINNING, 1, "e")))
+    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST,), 1))
+    cluster.say(cluster.signed(Vote("vote", KEY, GENESIS, 1, "e")))
     assert all(raft.leader is None and raft.log.last_index == 0 for raft in cluster.nodes.values())
 
 
 def test_no_claim_moves_a_term() -> None:
     cluster = Cluster()
-    cluster.say(RequestVote(LAST_TERM, False, 9, 9, KEY, BEGINNING, None, None))
-    cluster.say(RequestVoteReply(LAST_TERM, False, False))
-    cluster.say(AppendEntries(LAST_TERM, BEGINNING, KEY))
+    cluster.say(RequestVote(MAX_TERM, False, 9, 9, KEY, GENESIS, None, None))
+    cluster.say(RequestVoteReply(MAX_TERM, False, False))
+    cluster.say(AppendEntries(MAX_TERM, GENESIS, KEY))
     assert {raft.term for raft in cluster.nodes.values()} == {0}
 
 
@@ -144,7 +144,7 @@ def test_a_leader_that_proposes_what_nobody_can_read_is_left() -> None:
     assert {raft.leader for raft in cluster.nodes.values()} == {"e"}
     for name in "abcd":
         with pytest.raises(RemoteError, match="no correct leader"):
-            cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, Entry(2, 1, "data", UNREADABLE)), 2), name)
+            cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", UNREADABLE)), 2), name)
     cluster.pass_time(3)
     assert sum(raft.role is Role.LEADER for raft in cluster.nodes.values()) == 1
     assert all(raft.log.commit >= 2 for raft in cluster.nodes.values())
@@ -157,11 +157,11 @@ def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
     for name in lacking:
         cluster.nodes[name]._validate = waiting_for(lambda entry: entry.data == b"a model")
     cluster.elect_liar()
-    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
+    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, Entry(2, 1, "data", b"a model")), 2))
     assert {raft.log.last_index for raft in cluster.nodes.values()} == {2}
     cluster.pass_time(3)
     leader = next(raft for raft in cluster.nodes.values() if raft.role is Role.LEADER)
-    assert leader.settled
+    assert leader.is_established_leader
     assert all(raft.log.commit == leader.log.last_index for raft in cluster.nodes.values())
     assert all(entry.kind != "data" for entry in cluster.committed["a"])
 
@@ -170,19 +170,19 @@ def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
 def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Why a commit takes two phases: with one, this liar forks the log, though four of five have signed each entry."""
     if phases == 1:
-        keep = CertifiedState.keep
+        keep = CertifiedState.record
 
         def commits(self: CertifiedState, valid: QuorumCertificate) -> None:
             keep(self, valid)
             self.commit(valid)
 
-        monkeypatch.setattr(CertifiedState, "keep", commits)
+        monkeypatch.setattr(CertifiedState, "record", commits)
     cluster = Cluster()
     cluster.elect_liar()
     one, other = Entry(2, 1, "data", b"one"), Entry(2, 1, "data", b"other")
-    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, one), 2), "abc")
-    cluster.say(AppendEntries(1, BEGINNING, KEY, (FIRST, other), 2), "d")
-    cluster.say(cluster.signed(Vote("held", KEY, following(AT_FIRST, one))), "a")
+    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, one), 2), "abc")
+    cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST, other), 2), "d")
+    cluster.say(cluster.signed(Vote("held", KEY, next_point(AT_FIRST, one))), "a")
     assert cluster.committed["a"] == ([FIRST, one] if phases == 1 else [])
     cluster.cut = {"a"}
     cluster.pass_time(3, "d")  # d is the first to miss the leader
@@ -202,17 +202,19 @@ def test_what_an_earlier_version_has_committed_stays(seed: int, monkeypatch: pyt
     """Nothing is proven after an upgrade, so the first election compares logs. Nodes are in terms of their own."""
     monkeypatch.setattr(Witness, "_require_safe", lambda *_: None)  # it looks at proofs
     world, chance = World(seed, 5), random.Random(seed)
-    members = membership.of(world.names, guarded=False)
+    members = membership.make_membership(world.names, bft_mode=False)
     entries = [Entry(1, 1, "no-op", b"node0"), Entry(2, 1, "members", encode_membership(members))]
     entries += [Entry(index, 1 + index // 4, "data", b"%d" % index) for index in range(3, 9)]
     for place, name in enumerate(world.names):
         world.crash(name)
-        disk = world.disks[name] = Disk(membership.of(world.names))
+        disk = world.disks[name] = Disk(membership.make_membership(world.names))
         disk.entries = entries[: 8 if (place + seed) % 5 < 3 else chance.randint(0, 7)]
         disk.state = HardState(3 + chance.randint(0, 4), None, None, min(4, len(disk.entries)))
     for name in world.names:
         world.start(name)
-    assert world.run_till(lambda: (leader := world.leader()) is not None and world.raft(leader).settled, 20)
+    assert world.run_till(
+        lambda: (leader := world.leader()) is not None and world.raft(leader).is_established_leader, 20
+    )
     world.run_until(world.now + 1)
     assert all(list(world.raft(name).log.entries(1, 8)) == entries for name in world.names)
     assert not any(world.raft(name).voters.guarded for name in world.names)

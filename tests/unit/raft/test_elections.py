@@ -7,12 +7,12 @@ import pytest
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
-from appliance.common.quorum import liars_borne, quorum, reached
+from appliance.common.quorum import max_byzantine, quorum, quorum_value
 from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
-from appliance.raft.election import FAVOUR, SPENT, ElectionOutcome, Tally
+from appliance.raft.election import COOLDOWN_TIMEOUTS, PRE_VOTE_GRANT_TIMEOUTS, ElectionOutcome, Tally
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.messages import (
     AppendEntries,
     Entry,
@@ -25,7 +25,7 @@ from appliance.raft.messages import (
     Vote,
 )
 from appliance.raft.ready import Role
-from appliance.raft.timers import NOTICE, STAGGER
+from appliance.raft.timers import DISCONNECT_GRACE_TIMEOUTS, STAGGER_TIMEOUTS
 from tests.unit.raft.harness import (
     HEARTBEAT,
     T0,
@@ -59,7 +59,7 @@ def follower_with_proof() -> tuple[Raft, QuorumCertificate]:
     raft = core("a", 3)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
-    proof = signed(Vote("held", raft.voters.key, raft.log.last_mark), "b", "c")
+    proof = signed(Vote("held", raft.voters.key, raft.log.last_point), "b", "c")
     raft.step("b", proof, T0)
     raft.ready()
     return raft, proof
@@ -74,9 +74,9 @@ def follower_with_proof() -> tuple[Raft, QuorumCertificate]:
 )
 def test_a_quorum_is_a_majority_or_more_against_liars(size: int, majority: int, guarded: int) -> None:
     assert quorum(size, 0) == majority
-    assert quorum(size, liars_borne(size)) == guarded
-    assert 2 * guarded - size > liars_borne(size), "two quorums share an honest member"
-    assert reached(range(size), majority) == size - majority
+    assert quorum(size, max_byzantine(size)) == guarded
+    assert 2 * guarded - size > max_byzantine(size), "two quorums share an honest member"
+    assert quorum_value(range(size), majority) == size - majority
 
 
 def test_a_tally_counts_senders_not_messages() -> None:
@@ -92,12 +92,12 @@ def test_a_lone_node_leads_at_once() -> None:
     raft = core("a", 1)
     raft.tick(T0)
     ready = raft.ready()
-    assert (raft.role, raft.term, raft.settled) == (Role.LEADER, 1, True)
+    assert (raft.role, raft.term, raft.is_established_leader) == (Role.LEADER, 1, True)
     assert ready.hard_state is not None
     assert (ready.hard_state.term, ready.hard_state.voted_for, ready.hard_state.commit) == (1, "a", 2)
     assert [entry.kind for entry in ready.committed] == ["leads", "members"]
     assert not raft.resign(T0)
-    assert not raft.transfer(T0)
+    assert not raft.transfer_leadership(T0)
 
 
 def test_a_duplicated_vote_does_not_elect() -> None:
@@ -112,7 +112,7 @@ def test_a_duplicated_vote_does_not_elect() -> None:
 
 def test_a_vote_with_another_nodes_signature_does_not_elect() -> None:
     raft = candidate(3)
-    signature = signed(asked(raft).claim("a"), "c").signatures["c"]
+    signature = signed(asked(raft).to_vote("a"), "c").signatures["c"]
     roles = []
     raft.step("b", RequestVoteReply(1, False, True, signature), T0)
     roles.append(raft.role)
@@ -187,7 +187,7 @@ def test_a_proof_that_comes_during_a_trial_costs_no_vote() -> None:
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
     raft.tick(election_due(raft))
-    raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_mark), "b", "c"), T0)
+    raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_point), "b", "c"), T0)
     grant(raft, "c")
     assert raft.term == 2, "the trial is won"
     voter.step("a", asked(raft), T0)
@@ -212,8 +212,8 @@ def test_trials_are_granted_to_one_at_a_time() -> None:
         ("c", 0.0, True),
         ("d", 0.0, False),
         ("c", 0.2, True),
-        ("d", FAVOUR * TIMEOUT, True),
-        ("c", FAVOUR * TIMEOUT, False),
+        ("d", PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT, True),
+        ("c", PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT, False),
     ]:
         raft.step(sender, request(raft, sender, 1, trial=True), Monotonic(seconds))
         assert granted(raft) == [allowed]
@@ -233,9 +233,9 @@ def test_who_was_favoured_in_vain_comes_after_the_others() -> None:
     for sender, seconds, allowed in [
         ("a", 0.0, True),
         ("b", 0.0, False),
-        ("a", FAVOUR * TIMEOUT, True),
-        ("b", FAVOUR * TIMEOUT, True),
-        ("a", FAVOUR * TIMEOUT, False),
+        ("a", PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT, True),
+        ("b", PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT, True),
+        ("a", PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT, False),
     ]:
         raft.step(sender, request(raft, sender, 1, trial=True), Monotonic(seconds))
         assert granted(raft) == [allowed]
@@ -252,7 +252,7 @@ def test_who_has_given_way_stands_only_if_the_other_one_does_not_win() -> None:
         now = raft.next_deadline
         raft.tick(now)
         assert now < election_due(raft)
-    assert now >= FAVOUR * TIMEOUT
+    assert now >= PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT
 
 
 @pytest.mark.parametrize(("sender", "gives_way"), [("a", True), ("c", False)])
@@ -280,9 +280,9 @@ def test_who_took_a_vote_and_does_not_lead_gets_no_next_one_for_a_while() -> Non
     raft = core("a", 5)
     raft.step("b", request(raft, "b", 1), T0)
     for sender, seconds, allowed in [
-        ("b", 0.9 * SPENT * TIMEOUT, False),
-        ("c", 0.9 * SPENT * TIMEOUT, True),
-        ("b", (SPENT + FAVOUR) * TIMEOUT, True),
+        ("b", 0.9 * COOLDOWN_TIMEOUTS * TIMEOUT, False),
+        ("c", 0.9 * COOLDOWN_TIMEOUTS * TIMEOUT, True),
+        ("b", (COOLDOWN_TIMEOUTS + PRE_VOTE_GRANT_TIMEOUTS) * TIMEOUT, True),
     ]:
         raft.ready()
         raft.step(sender, request(raft, sender, 2, trial=True), Monotonic(seconds))
@@ -310,11 +310,11 @@ def test_who_has_not_given_its_vote_is_asked_again_at_growing_intervals() -> Non
 def test_no_claim_of_a_later_term_moves_a_node_without_a_quorums_signatures() -> None:
     bench = Bench(5, guarded=True)
     b = bench.nodes["b"]
-    trial, votes = (Vote(kind, b.voters.key, BEGINNING, 9, "e") for kind in ("trial", "vote"))
+    trial, votes = (Vote(kind, b.voters.key, GENESIS, 9, "e") for kind in ("trial", "vote"))
     said: list[RaftMessage] = [
-        RequestVote(9, False, 9, 9, b.voters.key, BEGINNING, None, signed(trial, "a", "c", "e")),
+        RequestVote(9, False, 9, 9, b.voters.key, GENESIS, None, signed(trial, "a", "c", "e")),
         RequestVoteReply(9, True, False),
-        AppendEntries(9, BEGINNING, b.voters.key),
+        AppendEntries(9, GENESIS, b.voters.key),
         TimeoutNow(9, "b"),
         signed(trial, "a", "c", "e"),
         signed(votes, "a", "c", "e"),
@@ -382,7 +382,7 @@ def test_who_is_elected_brings_back_what_was_proven() -> None:
     grant(raft, "b")
     grant(raft, "b")
     assert raft.role is Role.LEADER
-    assert raft.log.leads_to(proof.claim.mark)
+    assert raft.log.matches(proof.claim.mark)
 
 
 def test_the_node_that_led_last_waits_longer() -> None:
@@ -428,13 +428,13 @@ def test_a_snapshot_that_comes_late_brings_no_later_term_than_the_nodes_own() ->
     bench = led(3)
     bench.down = {"c"}
     for leader, heir in ("ab", "ba"):
-        assert bench.nodes[leader].transfer(bench.now, heir)
-        bench.pass_time(SPENT * TIMEOUT)
+        assert bench.nodes[leader].transfer_leadership(bench.now, heir)
+        bench.pass_time(COOLDOWN_TIMEOUTS * TIMEOUT)
     a, c = bench.nodes["a"], bench.nodes["c"]
     a.compact(a.log.commit, b"state", keep=0)
-    assert (a.settled, a.term, c.leader) == (True, 3, "a")
+    assert (a.is_established_leader, a.term, c.leader) == (True, 3, "a")
     assert a.log.snapshot is not None
-    c.install("a", a.log.snapshot, bench.now)
+    c.install_snapshot("a", a.log.snapshot, bench.now)
     bench.settle()
     assert bench.disks["c"].end[0] <= bench.disks["c"].state.term
 
@@ -444,14 +444,14 @@ def test_those_that_lose_touch_with_the_leader_stand_soon_and_one_after_another(
     followers = [bench.nodes[name] for name in "bcde"]
     for follower in followers:
         before = election_due(follower)
-        follower.parted("b" if follower is not bench.nodes["b"] else "c", bench.now)
+        follower.on_peer_disconnected("b" if follower is not bench.nodes["b"] else "c", bench.now)
         assert election_due(follower) == before, "it was another follower"
-        follower.parted("a", bench.now)
+        follower.on_peer_disconnected("a", bench.now)
     waits = [(election_due(follower) - bench.now) / TIMEOUT for follower in followers]
-    assert waits[0] >= NOTICE
+    assert waits[0] >= DISCONNECT_GRACE_TIMEOUTS
     assert waits[-1] < 1.0
-    assert min(later - earlier for earlier, later in itertools.pairwise(waits)) >= STAGGER / 2
-    followers[0].met("a", bench.now)
+    assert min(later - earlier for earlier, later in itertools.pairwise(waits)) >= STAGGER_TIMEOUTS / 2
+    followers[0].on_peer_connected("a", bench.now)
     assert election_due(followers[0]) >= bench.now + TIMEOUT, "only the network had a fault"
 
 
@@ -463,7 +463,7 @@ def late_from_0_1(term: int, voted_for: str | None) -> Bench:
     bench = Bench(3, states={"a": HardState(3), "b": HardState(3), "c": HardState(term, voted_for)})
     bench.down = {"c"}
     bench.stand("a")
-    assert (bench.nodes["a"].settled, bench.nodes["a"].term) == (True, 4)
+    assert (bench.nodes["a"].is_established_leader, bench.nodes["a"].term) == (True, 4)
     return bench
 
 
@@ -500,7 +500,7 @@ def test_a_term_of_version_0_1_is_kept_once_the_node_has_signed_a_vote_in_it(sto
 def test_a_node_that_campaigned_in_vain_gets_an_election_and_signs_again() -> None:
     bench = led(3)
     disk = bench.disks["c"]
-    risen = signed(Vote("trial", bench.nodes["c"].voters.key, BEGINNING, 2, "c"), "b", "c")
+    risen = signed(Vote("trial", bench.nodes["c"].voters.key, GENESIS, 2, "c"), "b", "c")
     disk.state = msgspec.structs.replace(disk.state, term=2, voted_for="c", risen=risen)
     bench.start("c")
     bench.pass_time(4 * HEARTBEAT)
@@ -516,7 +516,7 @@ def test_a_leader_starts_one_transfer_a_term_for_a_later_certificate_and_none_fo
     bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
     proposes = []
     for term, signers in [(2, "c"), (1, "bc"), (2, "bc"), (3, "bc")]:
-        a.step("c", signed(Vote("trial", a.voters.key, BEGINNING, term, "c"), *signers), bench.now)
+        a.step("c", signed(Vote("trial", a.voters.key, GENESIS, term, "c"), *signers), bench.now)
         proposes.append(a.propose(b"x", bench.now) is not None)
         bench.pass_time(2 * TIMEOUT)
     assert proposes == [True, True, False, True]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from appliance.raft.hash_chain import BEGINNING, following
+from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.messages import Entry, QuorumCertificate, Vote
 from tests.unit.raft.harness import T0, appended, core, follow, request, signed
 
@@ -13,17 +13,17 @@ def test_two_histories_name_who_signed_both() -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, LEADS, Entry(2, 1, "data", b"one")), T0)
-    key, ours = raft.voters.key, raft.log.last_mark
-    theirs = following(following(BEGINNING, LEADS), Entry(2, 1, "data", b"another"))
+    key, ours = raft.voters.key, raft.log.last_point
+    theirs = next_point(next_point(GENESIS, LEADS), Entry(2, 1, "data", b"another"))
     first, second = (Vote("sure", key, mark) for mark in (ours, theirs))
     raft.step("b", signed(first, *"abc"), T0)
     assert raft.log.commit == 2
     raft.step("d", signed(first, *"abd"), T0)
     raft.step("d", QuorumCertificate(second, signed(first, *"bcd").signatures), T0)  # nobody has signed that
-    assert not raft.contradictions
+    assert not raft.equivocations
     for _ in range(2):
         raft.step("d", signed(second, *"bcd"), T0)
-        [found] = raft.contradictions
+        [found] = raft.equivocations
         assert found.nodes == {"b", "c"}
 
 
@@ -31,15 +31,15 @@ def test_a_candidate_that_shows_another_history_names_them_too() -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, LEADS), T0)
-    raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_mark), *"abc"), T0)
-    other = Vote("held", raft.voters.key, following(BEGINNING, Entry(1, 1, "leads", b"c")))
+    raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_point), *"abc"), T0)
+    other = Vote("held", raft.voters.key, next_point(GENESIS, Entry(1, 1, "leads", b"c")))
     raft.step("d", request(raft, "d", 2, trial=True, proven=signed(other, *"bcd")), T0)
-    assert [found.nodes for found in raft.contradictions] == [{"b", "c"}]
+    assert [found.nodes for found in raft.equivocations] == [{"b", "c"}]
 
 
 @pytest.mark.parametrize(("node", "found"), [("d", [{"b", "c"}]), ("b", [])])
 def test_votes_for_two_in_one_term(node: str, found: list[set[str]]) -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
-    raft.step(node, signed(Vote("vote", raft.voters.key, BEGINNING, 1, node), *"bcd"), T0)
-    assert [each.nodes & {"b", "c"} for each in raft.contradictions] == found
+    raft.step(node, signed(Vote("vote", raft.voters.key, GENESIS, 1, node), *"bcd"), T0)
+    assert [each.nodes & {"b", "c"} for each in raft.equivocations] == found

@@ -20,9 +20,9 @@ import pytest
 
 from appliance.common.ids import Monotonic, Term
 from appliance.raft.core import Raft
-from appliance.raft.election import SPENT
+from appliance.raft.election import COOLDOWN_TIMEOUTS
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import AppendEntries, AppendEntriesReply, Entry, RequestVoteReply, TimeoutNow, Vote
 from appliance.raft.ready import Role
@@ -80,7 +80,7 @@ def test_leader_cycle() -> None:
     for former, name in ("ab", "bc", "ca"):
         bench.down = {former}
         bench.stand(name)
-        assert bench.nodes[name].settled
+        assert bench.nodes[name].is_established_leader
         bench.down = set()
         bench.pass_time(2 * HEARTBEAT)
         assert bench.leaders() == {name}
@@ -191,7 +191,7 @@ def test_leader_superseding_with_check_quorum() -> None:
     bench.down = {"a"}
     bench.now = Monotonic(bench.now + TIMEOUT)
     bench.stand("c")
-    assert bench.nodes["c"].settled
+    assert bench.nodes["c"].is_established_leader
 
 
 def test_free_stuck_candidate_with_check_quorum() -> None:
@@ -201,7 +201,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     """
     bench = led(3)
     c, stuck = bench.nodes["c"], bench.disks["c"]
-    risen = signed(Vote("trial", c.voters.key, BEGINNING, 2, "c"), "b", "c")
+    risen = signed(Vote("trial", c.voters.key, GENESIS, 2, "c"), "b", "c")
     stuck.state = msgspec.structs.replace(stuck.state, term=2, voted_for="c", risen=risen)
     bench.start("c")
     bench.lost = lambda _sender, to, message: to == "a" and message == risen  # a leader of 0.2 ignores it
@@ -212,7 +212,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     bench.down = {"b"}  # now c's signature is needed
     bench.pass_time(6 * TIMEOUT)
     (leader,) = bench.leaders()
-    assert bench.nodes[leader].settled
+    assert bench.nodes[leader].is_established_leader
     assert bench.nodes[leader].term > 2
 
 
@@ -235,7 +235,7 @@ def test_node_with_smaller_term_can_complete_election() -> None:
     bench = Bench(3)
     bench.cut("c", "a", "b")
     bench.stand("a")
-    bench.nodes["a"].transfer(bench.now, "b")
+    bench.nodes["a"].transfer_leadership(bench.now, "b")
     bench.settle()
     bench.stand("c")
     assert [bench.nodes[name].term for name in "abc"] == [2, 2, 0]
@@ -244,7 +244,7 @@ def test_node_with_smaller_term_can_complete_election() -> None:
     bench.down = {"b"}
     bench.pass_time(4 * TIMEOUT)
     assert bench.leaders() == {"b", "a"}, "c lacks what is committed"
-    assert bench.nodes["a"].settled
+    assert bench.nodes["a"].is_established_leader
 
 
 def test_pre_vote_with_split_vote() -> None:
@@ -259,7 +259,7 @@ def test_pre_vote_with_split_vote() -> None:
     bench.settle()
     assert [(raft.role, raft.term) for raft in (b, c)] == [(Role.CANDIDATE, 2)] * 2, "each has voted for itself"
     bench.stand("b")
-    assert (b.settled, b.term, c.leader) == (True, 3, "b")
+    assert (b.is_established_leader, b.term, c.leader) == (True, 3, "b")
 
 
 def test_pre_vote_with_check_quorum() -> None:
@@ -296,13 +296,13 @@ def test_learner_can_vote() -> None:
     bench.join("b")
     a = bench.nodes["a"]
     bench.lost = lambda _sender, _to, _message: "b" in a.voters.voters
-    a.add("b", "b", bench.now)
+    a.add_learner("b", "b", bench.now)
     bench.pass_time(HEARTBEAT)
     assert ("b" in a.voters.voters, "b" in bench.nodes["b"].voters.voters) == (True, False)
     bench.lost = lambda _sender, _to, _message: False
     bench.start("a")
     bench.pass_time(4 * TIMEOUT)
-    assert any(raft.settled for raft in bench.nodes.values())
+    assert any(raft.is_established_leader for raft in bench.nodes.values())
     assert bench.leaders()
 
 
@@ -327,10 +327,10 @@ def test_old_messages() -> None:
     """etcd ``TestOldMessages``: a former leader that goes on where it stopped changes nothing."""
     bench = led(3)
     for former, name in ("ab", "ba"):
-        assert bench.nodes[former].transfer(bench.now, name)
-        bench.pass_time(SPENT * TIMEOUT)
+        assert bench.nodes[former].transfer_leadership(bench.now, name)
+        bench.pass_time(COOLDOWN_TIMEOUTS * TIMEOUT)
     a, b = bench.nodes["a"], bench.nodes["b"]
-    mark = b.log.mark_at(3)
+    mark = b.log.point_at(3)
     assert mark is not None
     late = AppendEntries(2, mark, b.voters.key, (Entry(4, 2, "data", b"old"),))
     bench.nodes["c"].step("b", late, bench.now)

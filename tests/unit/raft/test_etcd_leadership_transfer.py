@@ -19,7 +19,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.raft import membership
-from appliance.raft.election import SPENT
+from appliance.raft.election import COOLDOWN_TIMEOUTS
 from appliance.raft.membership import Membership, encode_membership
 from appliance.raft.messages import Entry, TimeoutNow
 from appliance.raft.ready import Role
@@ -35,7 +35,7 @@ def test_leader_transfer_to_slow_follower() -> None:
     bench.propose("a", b"x")
     bench.pass_time(2 * HEARTBEAT)
     bench.down = set()
-    assert bench.nodes["a"].transfer(bench.now, "c")
+    assert bench.nodes["a"].transfer_leadership(bench.now, "c")
     bench.settle()
     assert bench.leaders() == {"a"}
     bench.pass_time(3 * HEARTBEAT)
@@ -50,23 +50,23 @@ def test_leader_transfer_after_snapshot() -> None:
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"twenty", keep=0)
     bench.pass_time(3 * HEARTBEAT)
     bench.down = set()
-    assert bench.nodes["a"].transfer(bench.now, "c")
+    assert bench.nodes["a"].transfer_leadership(bench.now, "c")
     bench.pass_time(3 * HEARTBEAT)
     assert [name for name, _ in bench.restored] == ["c"]
-    assert (bench.leaders(), bench.nodes["c"].settled) == ({"c"}, True)
+    assert (bench.leaders(), bench.nodes["c"].is_established_leader) == ({"c"}, True)
 
 
 def test_leader_transfer_receive_higher_term_vote() -> None:
     """etcd ``TestLeaderTransferReceiveHigherTermVote``: a transfer ends with the term."""
     bench = led(3)
     bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
-    bench.nodes["a"].transfer(bench.now, "b")
+    bench.nodes["a"].transfer_leadership(bench.now, "b")
     bench.settle()
     bench.stand("c")
     assert (bench.nodes["a"].role, bench.leaders()) == (Role.FOLLOWER, {"c"})
-    bench.pass_time(SPENT * TIMEOUT)
+    bench.pass_time(COOLDOWN_TIMEOUTS * TIMEOUT)
     bench.lost = lambda _sender, _to, _message: False
-    bench.nodes["c"].transfer(bench.now, "a")
+    bench.nodes["c"].transfer_leadership(bench.now, "a")
     bench.settle()
     assert bench.nodes["a"].propose(b"x", bench.now) is not None, "and is not there in the next"
 
@@ -76,16 +76,16 @@ def test_leader_transfer_second_transfer_to_same_node() -> None:
     bench = led(3)
     bench.down = {"c"}
     a, start = bench.nodes["a"], bench.now
-    a.transfer(start, "c")
+    a.transfer_leadership(start, "c")
     bench.pass_time(TIMEOUT / 2)
-    assert not a.transfer(bench.now, "c")
+    assert not a.transfer_leadership(bench.now, "c")
     bench.pass_time(TIMEOUT / 2 + 0.01)
     assert a.propose(b"x", bench.now) is not None
 
 
 def test_transfer_non_member() -> None:
     """etcd ``TestTransferNonMember``: one that was removed does not stand, whoever votes for it."""
-    raft = core("a", 0, [Entry(1, 1, "members", encode_membership(membership.of("bcd")))])
+    raft = core("a", 0, [Entry(1, 1, "members", encode_membership(membership.make_membership("bcd")))])
     follow(raft, "b", 2)
     raft.step("b", TimeoutNow(2, "a"), T0)
     grant(raft, "b", "c")
@@ -103,9 +103,9 @@ def test_new_leader_pending_config(pending: bool) -> None:
         log[1] = Entry(2, 1, "members", encode_membership(Membership(members(3).voters, {"d": ""})))
     raft = leading(3, log)
     with pytest.raises(OperatorError, match="only just began"):
-        raft.remove("b", T0)
+        raft.remove_member("b", T0)
     accept(raft, "b")
-    raft.remove("c", T0)
+    raft.remove_member("c", T0)
     assert set(raft.log.membership.names) == set("abd" if pending else "ab")
 
 
@@ -114,7 +114,7 @@ def test_add_node_check_quorum() -> None:
     bench = led(1)
     bench.pass_time(10 * TIMEOUT)
     bench.join("b")
-    bench.nodes["a"].add("b", "b", bench.now)
+    bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.pass_time(TIMEOUT / 2)
     assert set(bench.nodes["a"].log.membership.voters) == {"a", "b"}
     assert bench.nodes["a"].role is Role.LEADER
@@ -127,11 +127,11 @@ def test_remove_learner() -> None:
     """etcd ``TestRemoveLearner``; the last voter stays, learners or not."""
     bench = led(1)
     bench.down = {"b"}
-    bench.nodes["a"].add("b", "b", bench.now)
+    bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.settle()
     with pytest.raises(OperatorError, match="the last node that votes"):
-        bench.nodes["a"].remove("a", bench.now)
-    bench.nodes["a"].remove("b", bench.now)
+        bench.nodes["a"].remove_member("a", bench.now)
+    bench.nodes["a"].remove_member("b", bench.now)
     assert bench.nodes["a"].log.membership == members(1)
 
 
@@ -140,7 +140,7 @@ def test_commit_after_remove_node() -> None:
     raft = leading(3)
     accept(raft, "b", "c")
     raft.ready()
-    raft.remove("c", T0)
+    raft.remove_member("c", T0)
     raft.propose(b"hello", T0)
     assert raft.log.commit == 2
     accept(raft, "c")

@@ -18,13 +18,13 @@ import pytest
 from appliance.common.ids import NodeName, Term
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import unchained
-from appliance.raft.leader import WINDOW
+from appliance.raft.hash_chain import unchained_point
+from appliance.raft.leader import MAX_INFLIGHT_ENTRIES
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
-    End,
     Entry,
+    EntryId,
     Index,
     QuorumCertificate,
     RaftMessage,
@@ -92,13 +92,15 @@ def test_progress_flow_control() -> None:
     raft = leading(3)
     accept(raft, "b", "c")
     raft.ready()
-    for _ in range(WINDOW + 20):
+    for _ in range(MAX_INFLIGHT_ENTRIES + 20):
         raft.propose(b"x", T0)
     sent = [entry.index for message in appends(raft, "b") for entry in message.entries]
-    assert sent == list(range(3, 3 + WINDOW))
+    assert sent == list(range(3, 3 + MAX_INFLIGHT_ENTRIES))
     accept(raft, "b", upto=12)
     sent = [entry.index for message in appends(raft, "b") for entry in message.entries]
-    assert sent == list(range(3 + WINDOW, 23 + WINDOW)), "all that one datagram carries, and none twice"
+    assert sent == list(range(3 + MAX_INFLIGHT_ENTRIES, 23 + MAX_INFLIGHT_ENTRIES)), (
+        "all that one datagram carries, and none twice"
+    )
     accept(raft, "b", upto=7)
     assert appends(raft, "b") == [], "an older acknowledgement frees nothing"
 
@@ -148,7 +150,9 @@ def test_leader_app_resp(reply: AppendEntriesReply, previous: Index | None) -> N
         ((2, 2, 2, 2, 2), (2, 4, 4, 4, 4, 4, 4, 4), (2, 1), (2, 1)),
     ],
 )
-def test_fast_log_rejection(leader: tuple[Term, ...], follower: tuple[Term, ...], hint: End, after: End) -> None:
+def test_fast_log_rejection(
+    leader: tuple[Term, ...], follower: tuple[Term, ...], hint: EntryId, after: EntryId
+) -> None:
     """etcd ``TestFastLogRejection``, ``probe_and_replicate.txt``: one refusal skips all that can't be equal."""
     a = leading(3, entries(*leader), HardState(8))
     b = core("b", 3, entries(*follower))
@@ -162,7 +166,7 @@ def test_fast_log_rejection(leader: tuple[Term, ...], follower: tuple[Term, ...]
     assert (reply.accepted, reply.hint) == (False, hint)
     a.step("b", reply, T0)
     (again,) = appends(a, "b")
-    assert again.previous.end == after
+    assert again.previous.entry_id == after
 
 
 def test_log_replication_with_reordered_message() -> None:
@@ -286,14 +290,14 @@ def test_commit(held: str, commit: Index) -> None:
         ((2, 2), (), 2, True),
     ],
 )
-def test_handle_msg_app(previous: End, terms: tuple[Term, ...], last_index: Index, accepted: bool) -> None:
+def test_handle_msg_app(previous: EntryId, terms: tuple[Term, ...], last_index: Index, accepted: bool) -> None:
     """etcd ``TestHandleMsgApp``: figure 2, AppendEntries receiver. Its log has entries of terms 1 and 2."""
     raft = core("a", 3, entries(1, 2))
     follow(raft, "b", 3)
     new = [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, previous[1] + 1)]
     if 3 in terms:
         new[0] = Entry(previous[1] + 1, 3, "leads", b"b")
-    raft.step("b", AppendEntries(3, unchained(previous), raft.voters.key, tuple(new)), T0)
+    raft.step("b", AppendEntries(3, unchained_point(previous), raft.voters.key, tuple(new)), T0)
     reply = raft.ready().messages[0][1]
     assert isinstance(reply, AppendEntriesReply)
     assert (raft.log.last_index, reply.accepted) == (last_index, accepted)

@@ -23,12 +23,12 @@ def test_restore() -> None:
     """etcd ``TestRestore``: index, term and members are the snapshot's; the same again is no news."""
     raft = core("b", 2)
     follow(raft, "a", 11)
-    raft.install("a", Snapshot(11, 11, members(3), {}, None, {}, b"state"), T0)
+    raft.install_snapshot("a", Snapshot(11, 11, members(3), {}, None, {}, b"state"), T0)
     assert (raft.log.last_index, raft.log.last_term, raft.log.commit) == (11, 11, 11)
-    assert raft.log.membership == raft.log.settled_membership == members(3)
-    assert raft.ready().restored is not None
-    raft.install("a", Snapshot(11, 11, members(2), {}, None, {}, b"again"), T0)
-    assert (raft.ready().restored, raft.log.membership) == (None, members(3))
+    assert raft.log.membership == raft.log.committed_membership == members(3)
+    assert raft.ready().snapshot is not None
+    raft.install_snapshot("a", Snapshot(11, 11, members(2), {}, None, {}, b"again"), T0)
+    assert (raft.ready().snapshot, raft.log.membership) == (None, members(3))
 
 
 def compact(bench: Bench) -> None:
@@ -43,9 +43,9 @@ def test_restore_voter_to_learner() -> None:
     """etcd ``TestRestoreVoterToLearner``, ``TestRestoreWithLearner``: d was removed, and added again meanwhile."""
     bench = led(4)
     bench.down = {"d"}
-    bench.nodes["a"].remove("d", bench.now)
+    bench.nodes["a"].remove_member("d", bench.now)
     bench.settle()
-    bench.nodes["a"].add("d", "d", bench.now)
+    bench.nodes["a"].add_learner("d", "d", bench.now)
     compact(bench)
     bench.lost = lambda sender, _to, message: (
         sender == "d" and isinstance(message, AppendEntriesReply) and message.accepted and message.index >= 24
@@ -64,7 +64,7 @@ def test_restore_learner_promotion() -> None:
     bench = led(3)
     bench.join("d")
     bench.lost = lambda _sender, to, _message: to == "d" and "d" in bench.nodes["a"].log.membership.voters
-    bench.nodes["a"].add("d", "d", bench.now)
+    bench.nodes["a"].add_learner("d", "d", bench.now)
     compact(bench)
     assert bench.nodes["d"].next_deadline == float("inf")
     bench.lost = lambda _sender, _to, _message: False
@@ -78,7 +78,7 @@ def test_who_gets_a_snapshot_learns_how_the_voters_changed(lost: int) -> None:
     """Only their signatures show that. Without it, this node can judge nothing that they sign later."""
     bench = led(4)
     bench.down = {"c"}
-    bench.nodes["a"].remove("d", bench.now)
+    bench.nodes["a"].remove_member("d", bench.now)
     compact(bench)
     missed: list[RaftMessage] = []
 
@@ -106,7 +106,7 @@ def test_learner_receives_log_and_snapshot() -> None:
     bench.lost = lambda sender, _to, message: (
         sender == "b" and isinstance(message, AppendEntriesReply) and message.accepted and message.index > 22
     )
-    bench.nodes["a"].add("b", "b", bench.now)
+    bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.pass_time(TIMEOUT)
     bench.propose("a", b"x")
     bench.pass_time(3 * HEARTBEAT)
@@ -152,6 +152,6 @@ def test_snapshot_succeeds_though_it_is_behind_the_log() -> None:
     c = bench.nodes["c"]
     bench.down = set()
     c.step("a", SnapshotOffer(1, 12), bench.now)
-    c.install("a", taken, bench.now)
+    c.install_snapshot("a", taken, bench.now)
     bench.pass_time(2 * HEARTBEAT)
     assert bench.data("c") == [b"x"]

@@ -31,8 +31,8 @@ from appliance.common.ids import Monotonic, Term
 from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import unchained
-from appliance.raft.membership import membership_of
+from appliance.raft.hash_chain import unchained_point
+from appliance.raft.membership import decode_membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -79,7 +79,7 @@ def test_leader_id_propagated() -> None:
     """HashiCorp ``TestRaft_LeaderID_Propagated``."""
     bench = led(5)
     assert {raft.leader for raft in bench.nodes.values()} == {"a"}
-    bench.nodes["a"].transfer(bench.now, "d")
+    bench.nodes["a"].transfer_leadership(bench.now, "d")
     bench.pass_time(2 * HEARTBEAT)
     assert {raft.leader for raft in bench.nodes.values()} == {"d"}
 
@@ -101,10 +101,10 @@ def test_join_node_config_store() -> None:
     bench = led(1)
     for name in "bc":
         bench.join(name)
-        bench.nodes["a"].add(name, name, bench.now)
+        bench.nodes["a"].add_learner(name, name, bench.now)
         bench.pass_time(4 * TIMEOUT)
     seen = {
-        name: [membership_of(entry) for entry in applied if entry.kind == "members"]
+        name: [decode_membership(entry) for entry in applied if entry.kind == "members"]
         for name, applied in bench.applied.items()
     }
     assert seen["a"] == seen["b"] == seen["c"]
@@ -121,7 +121,7 @@ def test_remove_leader_no_shutdown() -> None:
     """HashiCorp ``TestRaft_RemoveLeader_NoShutdown``."""
     bench = led(3)
     bench.propose("a", b"before")
-    bench.nodes["a"].remove("a", bench.now)
+    bench.nodes["a"].remove_member("a", bench.now)
     bench.settle()
     assert bench.nodes["a"].propose(b"after", bench.now) is None
     bench.pass_time(4 * TIMEOUT)
@@ -135,7 +135,7 @@ def test_remove_leader_no_shutdown() -> None:
 def test_vote_not_granted_when_node_not_in_cluster() -> None:
     """HashiCorp ``TestRaft_VoteNotGranted_WhenNodeNotInCluster``: d was removed, and knows all that voters know."""
     bench = led(4)
-    bench.nodes["a"].remove("d", bench.now)
+    bench.nodes["a"].remove_member("d", bench.now)
     bench.pass_time(HEARTBEAT)
     b = bench.nodes["b"]
     proven = bench.disks["b"].state.proof
@@ -150,25 +150,25 @@ def test_remove_follower_split_cluster() -> None:
     bench = led(4)
     bench.cut("a", "c", "d")
     bench.cut("b", "c", "d")
-    bench.nodes["a"].remove("b", bench.now)
+    bench.nodes["a"].remove_member("b", bench.now)
     bench.pass_time(3 * TIMEOUT)
     assert bench.leaders() == set()
-    assert all("b" in raft.log.settled_membership.voters for raft in bench.nodes.values())
+    assert all("b" in raft.log.committed_membership.voters for raft in bench.nodes.values())
     bench.cuts.clear()
     bench.pass_time(4 * TIMEOUT)
     (leader,) = bench.leaders()
-    assert bench.nodes[leader].settled
+    assert bench.nodes[leader].is_established_leader
 
 
 def test_rejoin_follower() -> None:
     """HashiCorp ``TestRaft_ReJoinFollower``: one that was removed comes back with the log that it had."""
     bench = led(3)
     bench.propose("a", b"1")
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.pass_time(3 * TIMEOUT)
     bench.propose("a", b"2")
     assert bench.data("c") == [b"1"]
-    bench.nodes["a"].add("c", "c", bench.now)
+    bench.nodes["a"].add_learner("c", "c", bench.now)
     bench.pass_time(TIMEOUT)
     assert [set(raft.log.membership.voters) for raft in bench.nodes.values()] == [set("abc")] * 3
     assert (bench.data("c"), bench.leaders(), bench.nodes["a"].term) == ([b"1", b"2"], {"a"}, 1)
@@ -180,7 +180,7 @@ def ahead() -> Bench:
     bench.lost = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.trial
     bench.cut("a", "b", "c")
     for name in "bc":
-        bench.nodes[name].parted("a", bench.now)
+        bench.nodes[name].on_peer_disconnected("a", bench.now)
     bench.stand("c")
     assert [raft.term for raft in bench.nodes.values()] == [1, 1, 2]
     bench.cuts.clear()
@@ -193,10 +193,10 @@ def ahead() -> Bench:
 def test_cluster_can_regain_stability_when_non_voter_with_higher_term_joins() -> None:
     """HashiCorp ``TestRaft_ClusterCanRegainStability_WhenNonVoterWithHigherTermJoin``."""
     bench = ahead()
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.settle()
     bench.start("c")
-    bench.nodes["a"].add("c", "c", bench.now)
+    bench.nodes["a"].add_learner("c", "c", bench.now)
     bench.down = set()
     bench.pass_time(20 * TIMEOUT)
     (leader,) = bench.leaders()
@@ -229,7 +229,7 @@ def test_snapshot_restore() -> None:
     again = bench.start("a")
     bench.settle()
     assert [(taken.index, taken.state) for _, taken in bench.restored] == [(102, b"a hundred")]
-    assert (bench.applied["a"], again.log.start, again.log.last_index, again.log.commit) == ([], 92, 102, 102)
+    assert (bench.applied["a"], again.log.compacted_index, again.log.last_index, again.log.commit) == ([], 92, 102, 102)
 
 
 def test_send_snapshot_and_logs_follower() -> None:
@@ -258,7 +258,7 @@ def test_leadership_transfer_with_writes() -> None:
         data = b"%d" % number
         if number in {20, 40}:
             target = "cf"[number // 20 - 1]
-            assert bench.nodes[leader].transfer(bench.now, target)
+            assert bench.nodes[leader].transfer_leadership(bench.now, target)
             assert bench.nodes[leader].propose(data, bench.now) is None
             bench.settle()
             leader = target
@@ -275,7 +275,7 @@ def test_leadership_transfer_leader_replication_timeout() -> None:
     bench = led(3)
     bench.lost = lambda _sender, to, message: to == "c" and isinstance(message, AppendEntries) and bool(message.entries)
     bench.propose("a", b"x")
-    assert bench.nodes["a"].transfer(bench.now, "c")
+    assert bench.nodes["a"].transfer_leadership(bench.now, "c")
     bench.pass_time(TIMEOUT + 0.01)
     assert not any(isinstance(message, TimeoutNow) for _, _, message in bench.sent)
     assert bench.nodes["a"].propose(b"y", bench.now) is not None
@@ -286,11 +286,11 @@ def test_leadership_transfer_ignores_nonvoters() -> None:
     bench = led(1)
     bench.join("b")
     bench.lost = lambda sender, _to, _message: sender == "b"
-    bench.nodes["a"].add("b", "b", bench.now)
+    bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.pass_time(2 * HEARTBEAT)
     assert set(bench.nodes["a"].log.membership.learners) == {"b"}
-    assert not bench.nodes["a"].transfer(bench.now)
-    assert not bench.nodes["a"].transfer(bench.now, "b")
+    assert not bench.nodes["a"].transfer_leadership(bench.now)
+    assert not bench.nodes["a"].transfer_leadership(bench.now, "b")
 
 
 # --- what that file would like to test of appendEntries, and lists at its end -----------------------------------------
@@ -307,7 +307,7 @@ def compacted(term: Term) -> Raft:
         bootstrap=members(1),
         settings=Consensus(),
         hard_state=HardState(3, commit=4),
-        kept=PersistedLog(log, unchained((1, 3)), Snapshot(3, 1, members(3), {}, None, {}, b"")),
+        persisted=PersistedLog(log, unchained_point((1, 3)), Snapshot(3, 1, members(3), {}, None, {}, b"")),
         random=random.Random(0),
         now=T0,
         keys=VirtualKeys("a"),
@@ -325,7 +325,7 @@ def compacted(term: Term) -> Raft:
 def test_append_entries_previous_entry_check(previous: Index, term: Term, accepted: bool) -> None:
     """HashiCorp's list, "Previous entry check": what a snapshot covers is committed, so it matches."""
     raft = compacted(3)
-    raft.step("b", AppendEntries(3, unchained((term, previous)), raft.voters.key), T0)
+    raft.step("b", AppendEntries(3, unchained_point((term, previous)), raft.voters.key), T0)
     reply = raft.ready().messages[0][1]
     assert isinstance(reply, AppendEntriesReply)
     assert (reply.accepted, reply.index, raft.log.last_index) == (accepted, previous, 6)
@@ -352,7 +352,7 @@ def test_append_entries_new_entries(
     if 4 in terms:
         place = terms.index(4)
         new[place] = Entry(previous + 1 + place, 4, "leads", b"b")
-    before = unchained(({2: 1, 4: 2, 5: 2, 6: 3}[previous], previous))
+    before = unchained_point(({2: 1, 4: 2, 5: 2, 6: 3}[previous], previous))
     raft.step("b", AppendEntries(4, before, raft.voters.key, tuple(new)), T0)
     ready = raft.ready()
     assert [entry.term for entry in raft.log.entries(4, 9)] == log
@@ -363,7 +363,7 @@ def test_append_entries_that_contradict_what_is_committed_are_refused() -> None:
     """HashiCorp's list, "Commit index updated properly": nothing committed is ever replaced."""
     raft = compacted(4)
     with pytest.raises(RemoteError, match="in the place of others that stand"):
-        raft.step("b", AppendEntries(4, unchained((1, 3)), raft.voters.key, (Entry(4, 4, "leads", b"b"),)), T0)
+        raft.step("b", AppendEntries(4, unchained_point((1, 3)), raft.voters.key, (Entry(4, 4, "leads", b"b"),)), T0)
     assert (raft.log.last_index, raft.log.commit) == (6, 4)
     with pytest.raises(OperatorError):
-        raft.remove("b", T0)
+        raft.remove_member("b", T0)

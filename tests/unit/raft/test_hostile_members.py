@@ -7,12 +7,12 @@ from collections.abc import Callable
 import pytest
 
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import LAST_TERM, Monotonic, NodeName, Term
+from appliance.common.ids import MAX_TERM, Monotonic, NodeName, Term
 from appliance.common.settings import Consensus
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, unchained
-from appliance.raft.membership import Membership, alternatives, encode_membership
+from appliance.raft.hash_chain import GENESIS, unchained_point
+from appliance.raft.membership import Membership, bootstrap_alternatives, encode_membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -34,7 +34,7 @@ from appliance.raft.messages import (
     decode,
     encode,
 )
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role
 from appliance.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from tests.simulation.raft.disk import Disk
@@ -70,11 +70,11 @@ class Victim:
             bootstrap=self.disk.bootstrap,
             settings=Consensus(),
             hard_state=self.disk.state,
-            kept=self.disk.open(),
+            persisted=self.disk.open(),
             random=self.chance,
             now=self.now,
             keys=VirtualKeys("a"),
-            others=alternatives(self.disk.bootstrap, "a", "a"),
+            alternatives=bootstrap_alternatives(self.disk.bootstrap, "a", "a"),
         )
 
     def live(self) -> None:
@@ -88,7 +88,7 @@ class Victim:
         for _, message in ready.messages:
             assert decode(encode(message)) == message
         log = self.raft.log
-        for entry in log.entries(log.start + 1, log.commit):
+        for entry in log.entries(log.compacted_index + 1, log.commit):
             assert self.committed.setdefault(entry.index, entry) == entry
         assert log.commit >= max(self.committed, default=0)
 
@@ -107,14 +107,14 @@ class Victim:
         raft, log, now = self.raft, self.raft.log, self.now
         questions: list[Callable[[], object]] = [
             lambda: raft.propose(b"z", now),
-            lambda: raft.add("f", "f", now),
-            lambda: raft.remove("c", now),
-            lambda: raft.guard(now),
-            lambda: raft.transfer(now),
+            lambda: raft.add_learner("f", "f", now),
+            lambda: raft.remove_member("c", now),
+            lambda: raft.enable_bft(now),
+            lambda: raft.transfer_leadership(now),
             lambda: raft.resign(now),
-            lambda: raft.parted("b", now),
-            lambda: raft.losses,
-            raft.forsake,
+            lambda: raft.on_peer_disconnected("b", now),
+            lambda: raft.amnesia_faults,
+            raft.revoke_lease,
             raft.keep_alive,
         ]
         if log.commit > (0 if log.snapshot is None else log.snapshot.index):
@@ -125,27 +125,29 @@ class Victim:
         """Take in a snapshot. It goes on from what is here, for nothing proves yet what one says."""
         index, term = self.raft.log.last_index + self.chance.randint(1, 3), max(1, self.raft.term)
         snapshot = Snapshot(index, term, members(4), {"b": 1}, "b", {}, b"", self.chance.choice([b"", bytes(32)]))
-        self.raft.install(self.raft.leader or "b", decode_snapshot(encode_snapshot(snapshot)), self.now)
+        self.raft.install_snapshot(self.raft.leader or "b", decode_snapshot(encode_snapshot(snapshot)), self.now)
 
     # --- what the others say ------------------------------------------------------------------------------------------
 
     def term(self) -> Term:
         """Return any term, mostly one near those that are here."""
-        near = self.chance.choice([self.raft.term, self.raft.term, self.raft.log.last_term, 0, LAST_TERM])
-        return min(max(0, near + self.chance.choice([0, 0, 0, 1, 1, -1])), LAST_TERM)
+        near = self.chance.choice([self.raft.term, self.raft.term, self.raft.log.last_term, 0, MAX_TERM])
+        return min(max(0, near + self.chance.choice([0, 0, 0, 1, 1, -1])), MAX_TERM)
 
     def index(self) -> Index:
         """Return any index, mostly one near those that are here."""
         log = self.raft.log
-        near = self.chance.choice([log.start, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
+        near = self.chance.choice([log.compacted_index, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
         return min(max(0, near + self.chance.choice([0, 0, 0, 1, -1, -2])), 2**62 - 1)
 
     def mark(self) -> LogPoint:
         """Return any mark, mostly one of the log."""
-        known = self.raft.log.mark_at(self.index())
+        known = self.raft.log.point_at(self.index())
         if known is not None and self.chance.random() < 0.9:
             return known
-        return self.chance.choice([BEGINNING, unchained((self.term(), self.index())), LogPoint(1, self.index(), b"")])
+        return self.chance.choice(
+            [GENESIS, unchained_point((self.term(), self.index())), LogPoint(1, self.index(), b"")]
+        )
 
     def key(self) -> Hash:
         return self.raft.voters.key if self.chance.random() < 0.9 else self.chance.choice(MEMBERSHIPS).key
@@ -170,11 +172,11 @@ class Victim:
             lambda: self.proof("vote", sender),
             lambda: self.request(sender),
             lambda: self.vote(sender),
-            lambda: AppendEntriesReply(self.term(), flag, self.index(), self.index(), self.mark().end, not flag),
+            lambda: AppendEntriesReply(self.term(), flag, self.index(), self.index(), self.mark().entry_id, not flag),
             lambda: self.signature(sender),
             lambda: SnapshotOffer(self.term(), self.index()),
             lambda: TimeoutNow(self.term(), chance.choice("abc")),
-            lambda: Ping(chance.randbytes(1), self.mark().end),
+            lambda: Ping(chance.randbytes(1), self.mark().entry_id),
             self.change,
         ]
         if chance.random() < 0.3:
@@ -193,16 +195,16 @@ class Victim:
 
     def vote(self, sender: NodeName) -> RequestVoteReply:
         """Answer what this node asks for, if it does."""
-        candidacy, granted = self.raft._roles.candidacy, self.chance.random() < 0.7
+        candidacy, granted = self.raft._roles.campaign, self.chance.random() < 0.7
         if candidacy is None:
-            return RequestVoteReply(self.term(), granted, not granted, b"", self.mark().end, self.index())
+            return RequestVoteReply(self.term(), granted, not granted, b"", self.mark().entry_id, self.index())
         asked = candidacy.request
-        signature = VirtualKeys(sender).sign(content_of(asked.claim("a")))
-        return RequestVoteReply(asked.term, asked.trial, granted, signature, self.mark().end, self.index())
+        signature = VirtualKeys(sender).sign(encode_vote(asked.to_vote("a")))
+        return RequestVoteReply(asked.term, asked.trial, granted, signature, self.mark().entry_id, self.index())
 
     def signature(self, sender: NodeName) -> SignedVote:
         claim = Vote("held" if self.chance.random() < 0.5 else "sure", self.key(), self.mark())
-        return SignedVote(claim, VirtualKeys(sender).sign(content_of(claim)))
+        return SignedVote(claim, VirtualKeys(sender).sign(encode_vote(claim)))
 
     def append_entries(self, sender: NodeName) -> AppendEntries:
         previous, term = self.mark(), self.term()
@@ -235,17 +237,17 @@ def test_nothing_that_members_say_raises_or_takes_back_what_is_committed(group: 
 
 
 FAR = [
-    RequestVote(LAST_TERM, True, 0, 0, members(4).key, BEGINNING, None, None),
-    RequestVote(LAST_TERM, False, 0, 0, members(4).key, BEGINNING, None, None),
-    RequestVoteReply(LAST_TERM, True, False),
-    RequestVoteReply(LAST_TERM, False, True),
-    AppendEntries(LAST_TERM, BEGINNING, members(4).key),
-    AppendEntriesReply(LAST_TERM, False, 0, 0),
-    SnapshotOffer(LAST_TERM, 0),
-    TimeoutNow(LAST_TERM, "d"),
-    Ping(b"", (LAST_TERM, 1)),
-    signed(Vote("trial", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
-    signed(Vote("vote", members(4).key, BEGINNING, LAST_TERM, "d"), "d"),
+    RequestVote(MAX_TERM, True, 0, 0, members(4).key, GENESIS, None, None),
+    RequestVote(MAX_TERM, False, 0, 0, members(4).key, GENESIS, None, None),
+    RequestVoteReply(MAX_TERM, True, False),
+    RequestVoteReply(MAX_TERM, False, True),
+    AppendEntries(MAX_TERM, GENESIS, members(4).key),
+    AppendEntriesReply(MAX_TERM, False, 0, 0),
+    SnapshotOffer(MAX_TERM, 0),
+    TimeoutNow(MAX_TERM, "d"),
+    Ping(b"", (MAX_TERM, 1)),
+    signed(Vote("trial", members(4).key, GENESIS, MAX_TERM, "d"), "d"),
+    signed(Vote("vote", members(4).key, GENESIS, MAX_TERM, "d"), "d"),
 ]
 
 

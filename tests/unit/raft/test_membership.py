@@ -13,8 +13,8 @@ from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, following
-from appliance.raft.membership import Membership, check_size, encode_membership, membership_of
+from appliance.raft.hash_chain import GENESIS, next_point
+from appliance.raft.membership import Membership, check_size, decode_membership, encode_membership
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -57,8 +57,8 @@ def voters(bench: Bench, name: NodeName) -> set[NodeName]:
 def test_the_first_leader_writes_down_who_the_members_are() -> None:
     bench = led(3)
     assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members"]
-    assert membership_of(bench.applied["c"][1]) == members(3)
-    bench.nodes["a"].transfer(bench.now, "b")
+    assert decode_membership(bench.applied["c"][1]) == members(3)
+    bench.nodes["a"].transfer_leadership(bench.now, "b")
     bench.settle()
     assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members", "leads"]
 
@@ -71,23 +71,23 @@ def test_a_node_joins_as_a_learner_and_votes_once_it_has_caught_up() -> None:
         a.propose(b"%d" % number + bytes(200), bench.now)
         bench.settle()
     bench.join("d")
-    a.add("d", "there", bench.now)
+    a.add_learner("d", "there", bench.now)
     bench.settle()
     assert set(a.log.membership.learners) == {"d"}
-    assert a.log.membership.place("d") == "there"
+    assert a.log.membership.address("d") == "there"
     bench.pass_time(2 * TIMEOUT)
     assert voters(bench, "d") == voters(bench, "a") == set("abcd")
     assert bench.nodes["d"].log.commit == a.log.commit
     bench.down = {"a"}
     bench.stand("d")
-    assert bench.nodes["d"].settled
+    assert bench.nodes["d"].is_established_leader
 
 
 def test_a_learner_neither_stands_nor_counts() -> None:
     bench = led(3)
     bench.join("d")
     bench.down = {"d"}
-    bench.nodes["a"].add("d", "d", bench.now)
+    bench.nodes["a"].add_learner("d", "d", bench.now)
     bench.settle()
     assert bench.nodes["a"].propose(b"x", bench.now) is not None
     bench.settle()
@@ -106,27 +106,27 @@ def test_a_node_that_joins_waits_for_a_leader_whatever_happens() -> None:
     bench.join("b")
     bench.pass_time(20 * TIMEOUT)
     assert bench.nodes["b"].role is Role.FOLLOWER
-    bench.nodes["a"].add("b", "b", bench.now)
+    bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.pass_time(2 * TIMEOUT)
     assert voters(bench, "b") == {"a", "b"}
 
 
 def test_a_removed_follower_learns_of_it_and_is_quiet() -> None:
     bench = led(3)
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.settle()
     assert voters(bench, "c") == {"a", "b"}
     assert bench.nodes["c"].next_deadline == float("inf")
     bench.sent.clear()
     bench.pass_time(10 * TIMEOUT)
     assert not any("c" in {sender, to} for sender, to, _ in bench.sent)
-    assert bench.nodes["a"].settled
+    assert bench.nodes["a"].is_established_leader
 
 
 def test_a_removed_node_that_missed_it_is_told_when_it_asks_for_votes() -> None:
     bench = led(3)
     bench.down = {"c"}
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.settle()
     assert voters(bench, "c") == set("abc")
     bench.down = set()
@@ -142,7 +142,7 @@ def test_the_caller_learns_that_its_node_was_removed() -> None:
     """Else nobody tells the operator."""
     bench = led(3)
     bench.down = {"c"}
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.settle()
     bench.down = set()
     bench.lost = lambda _sender, _to, message: isinstance(message, CertifiedConfigChange)
@@ -158,7 +158,7 @@ def test_a_removed_node_with_entries_of_its_own_is_told_too() -> None:
     bench = Bench(3, logs, {name: HardState(4) for name in "abc"})
     bench.down = {"c"}
     bench.stand("a")
-    bench.nodes["a"].remove("c", bench.now)
+    bench.nodes["a"].remove_member("c", bench.now)
     bench.pass_time(TIMEOUT)
     bench.down = set()
     bench.pass_time(5 * TIMEOUT)
@@ -169,12 +169,12 @@ def test_a_removed_node_that_missed_it_disturbs_nobody() -> None:
     """Thesis, 4.2.3."""
     bench = led(4)
     bench.down = {"d"}
-    bench.nodes["a"].remove("d", bench.now)
+    bench.nodes["a"].remove_member("d", bench.now)
     bench.pass_time(TIMEOUT)
     bench.down = set()
     bench.pass_time(20 * TIMEOUT)
     assert any(sender == "d" and isinstance(message, RequestVote) for sender, _, message in bench.sent)
-    assert bench.nodes["a"].settled
+    assert bench.nodes["a"].is_established_leader
     assert {bench.nodes[name].term for name in "abc"} == {1}
 
 
@@ -198,9 +198,9 @@ def test_a_removal_leaves_a_majority_that_is_up(size: int, down: str, removed: s
     a = bench.nodes["a"]
     if named is not None:
         with pytest.raises(OperatorError, match=f"the cluster would stop, .* does not hear {named}. If"):
-            a.remove(removed, bench.now)
+            a.remove_member(removed, bench.now)
     else:
-        a.remove(removed, bench.now)
+        a.remove_member(removed, bench.now)
     bench.pass_time(5 * TIMEOUT)
     (leader,) = bench.leaders()
     assert (removed in voters(bench, leader)) == (named is not None)
@@ -213,7 +213,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     bench = led(3)
     a = bench.nodes["a"]
     bench.down = {"c"}
-    a.remove("a", bench.now)
+    a.remove_member("a", bench.now)
     bench.settle()
     assert (a.role, voters(bench, "a")) == (Role.LEADER, set("abc")), "b has the entry, and c does not: no majority"
     bench.down = set()
@@ -221,14 +221,14 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     assert (a.role, a.next_deadline) == (Role.FOLLOWER, float("inf"))
     bench.pass_time(4 * TIMEOUT)
     assert voters(bench, "a") == voters(bench, "b") == {"b", "c"}
-    assert any(bench.nodes[name].settled for name in "bc")
+    assert any(bench.nodes[name].is_established_leader for name in "bc")
 
 
 def test_a_node_whose_removal_is_not_committed_is_still_needed() -> None:
     """Thesis, 4.2.2: only a holds the entry, and b can't win without a's vote."""
     bench = led(2)
     bench.down = {"b"}
-    bench.nodes["a"].remove("a", bench.now)
+    bench.nodes["a"].remove_member("a", bench.now)
     bench.pass_time(2 * TIMEOUT)
     assert bench.nodes["a"].role is not Role.LEADER
     bench.start("b")
@@ -238,7 +238,7 @@ def test_a_node_whose_removal_is_not_committed_is_still_needed() -> None:
     bench.down = set()
     bench.pass_time(8 * TIMEOUT)
     (leader,) = bench.leaders()
-    assert bench.nodes[leader].settled
+    assert bench.nodes[leader].is_established_leader
     assert voters(bench, "a") == voters(bench, "b")
 
 
@@ -248,12 +248,12 @@ def test_a_node_whose_removal_is_not_committed_is_still_needed() -> None:
 def test_a_change_counts_once_it_is_committed_and_the_members_before_commit_it() -> None:
     raft = leading(4)
     accept(raft, "b", "c")
-    raft.remove("d", T0)
+    raft.remove_member("d", T0)
     accept(raft, "b")
-    assert (set(raft.voters.voters), raft.log.settled_membership) == (set("abcd"), members(4))
+    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abcd"), members(4))
     assert raft.log.membership == members(3), "of whom a and b are a majority"
     accept(raft, "c")
-    assert (set(raft.voters.voters), raft.log.settled_membership) == (set("abc"), members(3))
+    assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abc"), members(3))
 
 
 def test_one_change_at_a_time() -> None:
@@ -261,11 +261,11 @@ def test_one_change_at_a_time() -> None:
     bench = led(3)
     a = bench.nodes["a"]
     bench.join("d")
-    a.add("d", "d", bench.now)  # not committed yet: nothing was delivered
+    a.add_learner("d", "d", bench.now)  # not committed yet: nothing was delivered
     with pytest.raises(OperatorError, match="under way"):
-        a.add("e", "e", bench.now)
+        a.add_learner("e", "e", bench.now)
     bench.settle()
-    a.remove("b", bench.now)
+    a.remove_member("b", bench.now)
     assert set(a.log.membership.names) == {"a", "c", "d"}
 
 
@@ -287,7 +287,7 @@ def test_nobody_signs_past_a_second_change_before_the_first_is_known_to_be_commi
     raft.step("a", appended(raft, changed(5, members(5)), after=4), T0)
     raft.step("a", appended(raft, Entry(6, 1, "data", b""), after=5), T0)
     assert (signs(raft), raft.log.last_index) == ([], 6)
-    mark = raft.log.mark_at(4)
+    mark = raft.log.point_at(4)
     assert mark is not None
     raft.step("a", signed(Vote("sure", members(3).key, mark), "a", "c"), T0)
     assert set(raft.voters.voters) == set("abcd")
@@ -295,7 +295,9 @@ def test_nobody_signs_past_a_second_change_before_the_first_is_known_to_be_commi
     assert signs(raft) == [6]
 
 
-@pytest.mark.parametrize("to", [membership.of("abcde", guarded=False), membership.of("a", guarded=False)])
+@pytest.mark.parametrize(
+    "to", [membership.make_membership("abcde", bft_mode=False), membership.make_membership("a", bft_mode=False)]
+)
 def test_nobody_signs_a_change_of_two_members_at_once(to: Membership) -> None:
     leader, raft = leading(3), core("b", 3)
     follow(raft, "a", 1)
@@ -326,7 +328,7 @@ def test_no_promotion_before_the_first_entry_of_the_term_is_committed() -> None:
 def test_no_promotion_beside_another_change() -> None:
     raft = with_learner()
     accept(raft, "b", "c")
-    raft.remove("c", T0)
+    raft.remove_member("c", T0)
     beat(raft, "d")
     assert (set(raft.log.membership.voters), set(raft.log.membership.learners)) == ({"a", "b"}, {"d"})
     accept(raft, "b")
@@ -349,7 +351,7 @@ def test_a_learner_that_is_down_is_not_promoted() -> None:
 
 def test_a_snapshot_tells_of_committed_members_only() -> None:
     bench = led(3)
-    bench.nodes["a"].add("d", "d", bench.now)
+    bench.nodes["a"].add_learner("d", "d", bench.now)
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"", keep=0)
     snapshot = bench.nodes["a"].log.snapshot
     assert snapshot is not None
@@ -361,29 +363,29 @@ def test_no_change_before_the_first_entry_of_the_term_is_committed() -> None:
     """Ongaro, raft-dev, 10 July 2015: "bug in single-server membership changes"."""
     raft = leading(4, entries(1), HardState(1, commit=1))
     with pytest.raises(OperatorError, match="only just began"):
-        raft.add("e", "e", T0)
+        raft.add_learner("e", "e", T0)
     accept(raft, "b", "c")
-    raft.add("e", "e", T0)
+    raft.add_learner("e", "e", T0)
 
 
 def test_what_can_not_be_is_refused_in_a_sentence() -> None:
     bench = led(3)
     a, b = bench.nodes["a"], bench.nodes["b"]
     attempts: list[tuple[Callable[[], None], str]] = [
-        (lambda: a.add("b", "b", bench.now), "b is a member of the cluster already"),
-        (lambda: a.remove("z", bench.now), "z is not a member"),
-        (lambda: b.add("d", "d", bench.now), "does not lead"),
-        (lambda: b.remove("a", bench.now), "does not lead"),
-        (lambda: a.add("d", "p" * 301, bench.now), "its address has at most 300"),
-        (lambda: a.add("D", "d", bench.now), "a DNS name in small letters"),
-        (lambda: led(1).nodes["a"].remove("a", T0), "the last node that votes"),
+        (lambda: a.add_learner("b", "b", bench.now), "b is a member of the cluster already"),
+        (lambda: a.remove_member("z", bench.now), "z is not a member"),
+        (lambda: b.add_learner("d", "d", bench.now), "does not lead"),
+        (lambda: b.remove_member("a", bench.now), "does not lead"),
+        (lambda: a.add_learner("d", "p" * 301, bench.now), "its address has at most 300"),
+        (lambda: a.add_learner("D", "d", bench.now), "a DNS name in small letters"),
+        (lambda: led(1).nodes["a"].remove_member("a", T0), "the last node that votes"),
     ]
     for change, sentence in attempts:
         with pytest.raises(OperatorError, match=sentence):
             change()
     a.resign(bench.now)
     with pytest.raises(OperatorError, match="handing over"):
-        a.add("d", "d", bench.now)
+        a.add_learner("d", "d", bench.now)
 
 
 def test_a_membership_that_is_overwritten_counts_no_more() -> None:
@@ -391,7 +393,7 @@ def test_a_membership_that_is_overwritten_counts_no_more() -> None:
     leader, raft = leading(3), core("b", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, members(4))), T0)
-    assert (raft.log.membership, raft.log.settled_membership) == (members(4), members(3))
+    assert (raft.log.membership, raft.log.committed_membership) == (members(4), members(3))
     follow(raft, "c", 2)
     raft.step("c", appended(raft, Entry(3, 2, "leads", b"c"), after=2), T0)
     assert raft.log.membership == members(3)
@@ -401,7 +403,7 @@ def test_a_membership_that_is_overwritten_counts_no_more() -> None:
 
 def test_the_members_survive_a_restart() -> None:
     bench = led(4)
-    bench.nodes["a"].remove("d", bench.now)
+    bench.nodes["a"].remove_member("d", bench.now)
     bench.settle()
     bench.start("b")
     assert (voters(bench, "b"), bench.nodes["b"].log.membership) == (set("abc"), members(3))
@@ -410,15 +412,15 @@ def test_the_members_survive_a_restart() -> None:
 def test_a_membership_that_is_none_is_refused() -> None:
     for bad in (Membership({}), Membership({"a": "a"}, {"a": "a"})):
         with pytest.raises(RemoteError, match="without a voter, or with a node in both"):
-            membership_of(Entry(1, 1, "members", encode_membership(bad)))
+            decode_membership(Entry(1, 1, "members", encode_membership(bad)))
     with pytest.raises(RemoteError, match="holds none"):
-        membership_of(Entry(1, 1, "members", b"\xff"))
+        decode_membership(Entry(1, 1, "members", b"\xff"))
 
 
 def test_a_hundred_members_fit_into_an_entry() -> None:
-    assert membership_of(Entry(1, 1, "members", encode_membership(check_size(MANY)))) == MANY
+    assert decode_membership(Entry(1, 1, "members", encode_membership(check_size(MANY)))) == MANY
     compressed = zlib.compress(msgspec.msgpack.encode(MANY), level=9)
-    assert membership_of(Entry(1, 1, "members", compressed)) == MANY, "as earlier versions wrote it"
+    assert decode_membership(Entry(1, 1, "members", compressed)) == MANY, "as earlier versions wrote it"
 
 
 def test_more_members_than_an_entry_carries_are_refused_in_a_sentence() -> None:
@@ -440,7 +442,7 @@ def test_more_members_than_an_entry_carries_are_refused_in_a_sentence() -> None:
 )
 def test_a_compressed_entry_that_holds_none_is_refused_whatever_it_unpacks_to(data: bytes) -> None:
     with pytest.raises(RemoteError, match="an entry of kind members that holds none"):
-        membership_of(Entry(1, 1, "members", data))
+        decode_membership(Entry(1, 1, "members", data))
 
 
 def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
@@ -449,7 +451,7 @@ def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
         bootstrap=MANY,
         settings=Consensus(),
         hard_state=HardState(),
-        kept=PersistedLog(),
+        persisted=PersistedLog(),
         random=random.Random(0),
         now=T0,
         keys=VirtualKeys("node0"),
@@ -462,7 +464,7 @@ def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
     for follower in others:
         raft.step(follower, AppendEntriesReply(1, True, 1, 0), T0)
     told = {
-        name: membership_of(entry)
+        name: decode_membership(entry)
         for name, message in raft.ready().messages
         if isinstance(message, AppendEntries)
         for entry in message.entries
@@ -483,10 +485,10 @@ def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool
     bench.down = {"g"}
     for name in "bcd":
         (leader,) = bench.leaders()
-        bench.nodes[leader].remove(name, bench.now)
+        bench.nodes[leader].remove_member(name, bench.now)
         bench.pass_time(2 * TIMEOUT)
     (leader,) = bench.leaders()
-    bench.nodes[leader].guard(bench.now)
+    bench.nodes[leader].enable_bft(bench.now)
     bench.pass_time(2 * TIMEOUT)
     assert voters(bench, "g") == set("abcdefg")
     if again:
@@ -497,7 +499,7 @@ def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool
     assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in bench.sent)
     (leader,) = bench.leaders()
     bench.propose(leader, b"x")
-    assert (bench.nodes["g"].voters, bench.data("g")) == (membership.of("aefg"), [b"x"])
+    assert (bench.nodes["g"].voters, bench.data("g")) == (membership.make_membership("aefg"), [b"x"])
 
 
 @pytest.mark.parametrize("told_guarded", [False, True])
@@ -506,10 +508,15 @@ def test_a_node_that_joins_believes_only_a_quorum_of_the_members_that_its_operat
     bench.join("d")
     bench.replace_disk("d", Disk(members(3, guarded=told_guarded)))
     d, key = bench.nodes["d"], members(3).key
-    for claimed, signers in ((key, "a"), (key, "axyz"), (members(1).key, "a"), (membership.of("xyz").key, "xyz")):
-        d.step("a", signed(Vote("vote", claimed, BEGINNING, 9, "a"), *signers), bench.now)
+    for claimed, signers in (
+        (key, "a"),
+        (key, "axyz"),
+        (members(1).key, "a"),
+        (membership.make_membership("xyz").key, "xyz"),
+    ):
+        d.step("a", signed(Vote("vote", claimed, GENESIS, 9, "a"), *signers), bench.now)
         assert d.leader is None
-    bench.nodes["a"].add("d", "d", bench.now)
+    bench.nodes["a"].add_learner("d", "d", bench.now)
     bench.pass_time(TIMEOUT)
     assert (d.leader, voters(bench, "d")) == ("a", set("abcd"))
 
@@ -519,10 +526,10 @@ def test_a_node_that_joins_believes_only_a_quorum_of_the_members_that_its_operat
 
 def test_a_guarded_cluster_needs_larger_quorums_for_ever() -> None:
     bench = led(5)
-    bench.nodes["a"].guard(bench.now)
+    bench.nodes["a"].enable_bft(bench.now)
     bench.pass_time(TIMEOUT)
     with pytest.raises(OperatorError, match="bears members that lie already"):
-        bench.nodes["a"].guard(bench.now)
+        bench.nodes["a"].enable_bft(bench.now)
     bench.down = {"e"}
     bench.propose("a", b"four of five")
     bench.down = {"d", "e"}
@@ -532,7 +539,7 @@ def test_a_guarded_cluster_needs_larger_quorums_for_ever() -> None:
     bench.start("b")
     bench.pass_time(4 * TIMEOUT)
     (leader,) = bench.leaders()
-    bench.nodes[leader].remove("e", bench.now)
+    bench.nodes[leader].remove_member("e", bench.now)
     bench.pass_time(TIMEOUT)
     assert all(bench.nodes[name].voters == members(4, guarded=True) for name in "abcd")
 
@@ -542,10 +549,10 @@ def test_a_cluster_is_not_guarded_while_too_few_members_are_up() -> None:
     bench.down = {"d", "e"}
     bench.pass_time(3 * TIMEOUT)
     with pytest.raises(OperatorError, match=r"because 4 of its 5 voting members must be up .* does not hear d, e"):
-        bench.nodes["a"].guard(bench.now)
+        bench.nodes["a"].enable_bft(bench.now)
     bench.down = {"e"}
     bench.pass_time(TIMEOUT)
-    bench.nodes["a"].guard(bench.now)
+    bench.nodes["a"].enable_bft(bench.now)
     bench.settle()
     assert bench.nodes["a"].voters.guarded
 
@@ -553,7 +560,7 @@ def test_a_cluster_is_not_guarded_while_too_few_members_are_up() -> None:
 def test_a_cluster_becomes_guarded_only_with_as_many_as_it_needs_then() -> None:
     raft = leading(5)
     accept(raft, "b", "c", "d")
-    raft.guard(T0)
+    raft.enable_bft(T0)
     accept(raft, "b", "c")
     assert not raft.voters.guarded
     accept(raft, "d")
@@ -570,9 +577,9 @@ def test_nobody_signs_that_a_cluster_is_guarded_no_more() -> None:
 
 def certified_change(kind: EntryKind, new: Membership, by: Membership) -> CertifiedConfigChange:
     """Return a change of the voters that all of ``by`` have signed."""
-    before = following(BEGINNING, Entry(1, 1, "leads", b"a"))
+    before = next_point(GENESIS, Entry(1, 1, "leads", b"a"))
     entry = Entry(2, 1, kind, encode_membership(new))
-    return CertifiedConfigChange(before, entry, (), signed(Vote("sure", by.key, following(before, entry)), *by.voters))
+    return CertifiedConfigChange(before, entry, (), signed(Vote("sure", by.key, next_point(before, entry)), *by.voters))
 
 
 @pytest.mark.parametrize(
@@ -582,7 +589,7 @@ def certified_change(kind: EntryKind, new: Membership, by: Membership) -> Certif
         ("no-op", members(3, guarded=True)),
         ("leads", members(3, guarded=True)),
         ("members", members(2, guarded=True)),
-        ("members", membership.of("abce")),
+        ("members", membership.make_membership("abce")),
         ("members", members(4, guarded=False)),
     ],
 )
@@ -602,7 +609,7 @@ def test_the_former_voters_certify_no_change_that_is_two_steps_from_the_present_
     raft.step("a", certified_change("members", members(5, guarded=True), former), T0)
     before = LogPoint(1, 2, bytes(32))
     entry = Entry(3, 1, "members", encode_membership(members(3, guarded=True)))
-    proof = signed(Vote("sure", former.key, following(before, entry)), *former.voters)
+    proof = signed(Vote("sure", former.key, next_point(before, entry)), *former.voters)
     raft.step("a", CertifiedConfigChange(before, entry, (), proof), T0)
     assert set(raft.voters.voters) == set("abcde")
 

@@ -11,7 +11,7 @@ import pytest
 from appliance.common.ids import Monotonic, Term
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, unchained
+from appliance.raft.hash_chain import GENESIS, unchained_point
 from appliance.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -84,8 +84,8 @@ def test_reject_stale_term_message() -> None:
     raft = core("a", 3)
     follow(raft, "c", 2)
     key = raft.voters.key
-    raft.step("b", signed(Vote("vote", key, BEGINNING, 1, "b"), "a", "b", "c"), T0)
-    raft.step("b", AppendEntries(1, BEGINNING, key, (Entry(1, 1, "leads", b"b"),)), T0)
+    raft.step("b", signed(Vote("vote", key, GENESIS, 1, "b"), "a", "b", "c"), T0)
+    raft.step("b", AppendEntries(1, GENESIS, key, (Entry(1, 1, "leads", b"b"),)), T0)
     assert (raft.term, raft.leader, raft.log.last_index) == (2, "c", 0)
 
 
@@ -165,7 +165,7 @@ def test_follower_vote(voted_for: str | None, sender: str, granted: bool) -> Non
 def test_candidate_fallback(term: Term) -> None:
     """etcd ``TestCandidateFallback``; section 5.2: a leader of its term, or a later one, is legitimate."""
     raft = candidate(3)
-    vote = RequestVoteReply(1, False, True, signed(asked(raft).claim("a"), "c").signatures["c"])
+    vote = RequestVoteReply(1, False, True, signed(asked(raft).to_vote("a"), "c").signatures["c"])
     follow(raft, "b", term)
     assert (raft.role, raft.term, raft.leader) == (Role.FOLLOWER, term, "b")
     raft.step("c", vote, T0)
@@ -213,7 +213,7 @@ def test_leader_start_replication() -> None:
     assert (raft.log.last_index, raft.log.commit) == (3, 2)
     ready, entry = raft.ready(), Entry(3, 1, "data", b"x")
     assert ready.entries == (entry,)
-    mark = raft.log.mark_at(2)
+    mark = raft.log.point_at(2)
     assert mark is not None
     assert list(ready.messages) == [(to, AppendEntries(1, mark, raft.voters.key, (entry,), 3)) for to in "bc"]
 
@@ -282,7 +282,7 @@ def test_follower_commit_entry(count: int, commit: int) -> None:
     """etcd ``TestFollowerCommitEntry``; section 5.3."""
     raft, log = follower(), [Entry(1, 1, "leads", b"b"), Entry(2, 1, "data", b"x")][:count]
     raft.step("b", appended(raft, *log), T0)
-    mark = raft.log.mark_at(commit)
+    mark = raft.log.point_at(commit)
     assert mark is not None
     raft.step("b", signed(Vote("sure", raft.voters.key, mark), "b", "c"), T0)
     assert raft.ready().committed == tuple(log[:commit])
@@ -303,7 +303,7 @@ def test_follower_check_msg_app(index: int, term: Term, reply: AppendEntriesRepl
     """etcd ``TestFollowerCheckMsgApp``; section 5.3: refused unless the entry before is there, with that term."""
     raft = core("a", 3, entries(1, 2), HardState(2, commit=1))
     follow(raft, "b", 2)
-    raft.step("b", AppendEntries(2, unchained((term, index)), raft.voters.key), T0)
+    raft.step("b", AppendEntries(2, unchained_point((term, index)), raft.voters.key), T0)
     assert [m for _, m in said(raft) if isinstance(m, AppendEntriesReply)] == [reply]
 
 
@@ -362,7 +362,7 @@ def test_vote_request_shows_what_is_proven() -> None:
     bench = led(3)
     a, b = bench.nodes["a"], bench.nodes["b"]
     b.tick(election_due(b))
-    assert asked(b).mark == a.log.mark_at(a.log.commit)
+    assert asked(b).mark == a.log.point_at(a.log.commit)
     assert asked(b).proof is not None
 
 
@@ -424,7 +424,7 @@ def test_figure_8_to_its_end(replicated: bool) -> None:
     if replicated:  # (e): nobody without it can win any more
         assert (bench.nodes["e"].role is Role.LEADER, survived) == (False, [2, 2])
     else:  # (d): overwritten
-        assert (bench.nodes["e"].settled, survived) == (True, [3, 3])
+        assert (bench.nodes["e"].is_established_leader, survived) == (True, [3, 3])
 
 
 def test_timing_requirement() -> None:
@@ -441,4 +441,4 @@ def test_idempotent_retries() -> None:
     raft.step("b", message, Monotonic(0.2))
     again = raft.ready()
     assert again.messages == first.messages
-    assert (again.must_save, again.committed) == (False, ())
+    assert (again.must_sync, again.committed) == (False, ())

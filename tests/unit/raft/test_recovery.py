@@ -9,27 +9,27 @@ from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState, VoterHistory
-from appliance.raft.hash_chain import BEGINNING, following
+from appliance.raft.hash_chain import GENESIS, next_point
 from appliance.raft.log import Log
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, LogPoint, QuorumCertificate, Vote
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.ready import Role
-from appliance.raft.recovery import TERMS, as_beginning, begin_anew, known_log
+from appliance.raft.recovery import RECOVERY_TERM_STEP, build_initial_state, force_new_cluster, recover_log
 from appliance.raft.snapshot import Compaction, PersistedLog
 from tests.simulation.raft.keys import VirtualKeys
 from tests.unit.raft.harness import T0
 
-OLD = membership.of("abcde")
+OLD = membership.make_membership("abcde")
 ENTRIES = (Entry(1, 3, "leads", b"a"), *(Entry(index, 3, "data", b"%d" % index) for index in range(2, 6)))
-MARKS = tuple(accumulate(ENTRIES, following, initial=BEGINNING))
+MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 LATER = Entry(4, 4, "leads", b"b")
 """Of a later leader, in the place of an entry that a quorum held."""
 
 
 def signed(claim: Vote) -> QuorumCertificate:
     """Return a claim with the signatures of a quorum of the old cluster."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "abcd"})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "abcd"})
 
 
 def held(mark: LogPoint) -> QuorumCertificate:
@@ -41,33 +41,33 @@ def data(log: Log) -> list[bytes]:
 
 
 def test_what_a_quorum_held_is_known_and_what_only_this_node_has_is_not() -> None:
-    log = known_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
-    assert (log.last_mark, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
+    log = recover_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
+    assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_what_a_quorum_held_is_brought_back() -> None:
-    log = known_log(
+    log = recover_log(
         HardState(4, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
     )
-    assert (log.last_mark, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
+    assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_where_nothing_was_ever_signed_all_may_be_committed() -> None:
-    assert known_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_mark == MARKS[5]
+    assert recover_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_point == MARKS[5]
 
 
 def test_a_log_that_contradicts_what_was_signed_is_refused() -> None:
     state = HardState(4, commit=4, proof=held(MARKS[4]), entries=())
     with pytest.raises(ValueError, match="entry 4 of term 3, which a quorum has signed"):
-        known_log(state, PersistedLog((*ENTRIES[:3], LATER)))
+        recover_log(state, PersistedLog((*ENTRIES[:3], LATER)))
 
 
 def begun(members: Membership) -> tuple[HardState, Compaction]:
-    log = known_log(HardState(7, commit=5, proof=held(MARKS[5])), PersistedLog(ENTRIES))
+    log = recover_log(HardState(7, commit=5, proof=held(MARKS[5])), PersistedLog(ENTRIES))
     log.drain_committed()
-    begin_anew(log, 7, members)
+    force_new_cluster(log, 7, members)
     log.drain_committed()
-    return as_beginning(log, b"state")
+    return build_initial_state(log, b"state")
 
 
 def node(name: str, state: HardState, compaction: Compaction) -> Raft:
@@ -76,7 +76,7 @@ def node(name: str, state: HardState, compaction: Compaction) -> Raft:
         bootstrap=OLD,
         settings=Consensus(),
         hard_state=state,
-        kept=PersistedLog(compaction.entries, compaction.start, compaction.snapshot),
+        persisted=PersistedLog(compaction.entries, compaction.start, compaction.snapshot),
         random=random.Random(1),
         now=T0,
         keys=VirtualKeys(name),
@@ -84,34 +84,36 @@ def node(name: str, state: HardState, compaction: Compaction) -> Raft:
 
 
 def test_its_only_member_leads_at_once_and_commits() -> None:
-    raft = node("a", *begun(membership.of("a")))
+    raft = node("a", *begun(membership.make_membership("a")))
     raft.tick(T0)
-    assert (raft.role, raft.term) == (Role.LEADER, TERMS + 1)
+    assert (raft.role, raft.term) == (Role.LEADER, RECOVERY_TERM_STEP + 1)
     raft.propose(b"6", T0)
     ready = raft.ready()
-    assert ready.restored is not None
-    assert (ready.restored.state, ready.restored.index) == (b"state", 6)
+    assert ready.snapshot is not None
+    assert (ready.snapshot.state, ready.snapshot.index) == (b"state", 6)
     assert [entry.data for entry in ready.committed] == [b"a", b"6"]
 
 
-@pytest.mark.parametrize("members", [membership.of("abc"), OLD], ids=["others", "the same names as before"])
+@pytest.mark.parametrize(
+    "members", [membership.make_membership("abc"), OLD], ids=["others", "the same names as before"]
+)
 @pytest.mark.parametrize("kind", ["trial", "vote", "held", "sure"])
 def test_nothing_that_the_old_cluster_signed_counts_in_the_new_one(members: Membership, kind: str) -> None:
     """Not even if machines with the former names have joined it, so that the same names vote."""
     state, compaction = begun(members)
     raft = node("b", state, compaction)
-    before = raft.term, raft.log.commit, raft.log.last_mark
-    for mark in (MARKS[5], following(MARKS[5], Entry(6, 9, "leads", b"d"))):
+    before = raft.term, raft.log.commit, raft.log.last_point
+    for mark in (MARKS[5], next_point(MARKS[5], Entry(6, 9, "leads", b"d"))):
         is_mark = kind in {"held", "sure"}
-        claim = Vote(kind, OLD.key, mark) if is_mark else Vote(kind, OLD.key, mark, TERMS - 1, "d")  # type: ignore[arg-type]
+        claim = Vote(kind, OLD.key, mark) if is_mark else Vote(kind, OLD.key, mark, RECOVERY_TERM_STEP - 1, "d")  # type: ignore[arg-type]
         raft.step("d", signed(claim), T0)
-    assert (raft.term, raft.log.commit, raft.log.last_mark) == before
+    assert (raft.term, raft.log.commit, raft.log.last_point) == before
     assert raft.leader is None
 
 
 def test_each_beginning_has_later_terms_than_the_one_before() -> None:
-    state, compaction = begun(membership.of("a"))
-    log = known_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
-    begin_anew(log, state.term + 12, membership.of("a"))
-    assert log.last_term == 2 * TERMS
-    assert state.roll == VoterHistory(membership.of("a"))
+    state, compaction = begun(membership.make_membership("a"))
+    log = recover_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
+    force_new_cluster(log, state.term + 12, membership.make_membership("a"))
+    assert log.last_term == 2 * RECOVERY_TERM_STEP
+    assert state.roll == VoterHistory(membership.make_membership("a"))

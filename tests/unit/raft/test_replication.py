@@ -6,11 +6,11 @@ import pytest
 
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
-from appliance.raft.hash_chain import BEGINNING
+from appliance.raft.hash_chain import GENESIS
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import (
-    ENTRY_LIMIT,
-    MESSAGE_LIMIT,
+    MAX_ENTRY_BYTES,
+    MAX_MESSAGE_BYTES,
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -20,9 +20,9 @@ from appliance.raft.messages import (
     RequestVoteReply,
     SignedVote,
     Vote,
-    batch,
     decode,
     encode,
+    limit_batch,
 )
 from appliance.raft.ready import Role
 from tests.simulation.raft.world import Faults, World
@@ -56,9 +56,9 @@ def test_a_proposal_is_committed_on_all() -> None:
 def test_the_largest_proposal_is_taken_and_no_larger_one() -> None:
     bench = led(3)
     with pytest.raises(ValueError, match="262144"):
-        bench.nodes["a"].propose(bytes(ENTRY_LIMIT + 1), bench.now)
-    bench.propose("a", bytes(ENTRY_LIMIT))
-    assert bench.data("b") == [bytes(ENTRY_LIMIT)]
+        bench.nodes["a"].propose(bytes(MAX_ENTRY_BYTES + 1), bench.now)
+    bench.propose("a", bytes(MAX_ENTRY_BYTES))
+    assert bench.data("b") == [bytes(MAX_ENTRY_BYTES)]
 
 
 FIGURE_7 = {
@@ -95,9 +95,9 @@ def test_figure_8_an_old_entry_is_not_committed_by_count() -> None:
     """Figure 8 (c): the entry of term 2 is on a majority, and could still be overwritten by one of term 3."""
     raft = leading(5, entries(1, 2))
     accept(raft, "b", "c", "d", upto=2)
-    assert (raft.log.commit, raft.settled) == (0, False)
+    assert (raft.log.commit, raft.is_established_leader) == (0, False)
     accept(raft, "b", "c")  # (e): with an entry of its own term on a majority, all before it is committed
-    assert (raft.log.commit, raft.settled) == (4, True)
+    assert (raft.log.commit, raft.is_established_leader) == (4, True)
 
 
 # --- two phases -------------------------------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ def test_figure_8_an_old_entry_is_not_committed_by_count() -> None:
 
 def test_a_commit_takes_a_majority_that_holds_an_entry_and_one_that_is_sure_of_it() -> None:
     raft = leading(5)
-    mark = raft.log.last_mark
+    mark = raft.log.last_point
     held, sure = (Vote(kind, raft.voters.key, mark) for kind in ("held", "sure"))
     for name in "bcde":
         raft.step(name, SignedVote(held, signed(held, name).signatures[name]), T0)
@@ -119,26 +119,26 @@ def test_a_commit_takes_a_majority_that_holds_an_entry_and_one_that_is_sure_of_i
 
 def test_a_follower_commits_what_a_majority_is_sure_of_and_writes_no_commit_alone() -> None:
     leader, raft = leading(3), core("b", 3)
-    mark, key = leader.log.last_mark, leader.voters.key
+    mark, key = leader.log.last_point, leader.voters.key
     proven, committed = signed(Vote("held", key, mark), "a", "c"), signed(Vote("sure", key, mark), "a", "c")
     follow(raft, "a", 1)
     raft.step("a", committed, T0)
     assert raft.log.commit == 0, "its log does not lead there yet"
     raft.step("a", appended(leader, *leader.log.entries(1, 2)), T0)
-    assert raft.ready().must_save
+    assert raft.ready().must_sync
     raft.step("a", proven, T0)
     ready = raft.ready()
-    assert (ready.must_save, ready.committed) == (True, ()), "a later leader must have what is proven"
+    assert (ready.must_sync, ready.committed) == (True, ()), "a later leader must have what is proven"
     raft.step("a", committed, T0)
     ready = raft.ready()
-    assert (ready.must_save, [entry.index for entry in ready.committed]) == (False, [1, 2])
+    assert (ready.must_sync, [entry.index for entry in ready.committed]) == (False, [1, 2])
 
 
 def test_signatures_of_too_few_commit_nothing() -> None:
     leader, raft = leading(5), core("b", 5)
     follow(raft, "a", 1)
     raft.step("a", appended(leader, *leader.log.entries(1, 2)), T0)
-    claim = Vote("sure", leader.voters.key, leader.log.last_mark)
+    claim = Vote("sure", leader.voters.key, leader.log.last_point)
     forged = signed(claim, "a").signatures["a"]
     raft.step("a", signed(claim, "a", "c", "x", "y"), T0)
     raft.step("a", QuorumCertificate(claim, dict.fromkeys("abcde", forged)), T0)
@@ -153,7 +153,7 @@ def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
     bench.cut("a", "b")
     bench.lost = lambda _sender, _to, message: isinstance(message, RequestVoteReply) and not message.trial
     for name in "bc":
-        bench.nodes[name].parted("a", bench.now)
+        bench.nodes[name].on_peer_disconnected("a", bench.now)
     bench.stand("b")  # c votes for it, and the vote is lost
     assert (bench.nodes["c"].term, bench.nodes["b"].role) == (2, Role.CANDIDATE)
     bench.down = {"b"}
@@ -170,7 +170,7 @@ def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
 def test_commits_go_on_under_a_load_that_fills_the_window() -> None:
     world = World(0, 5)
     world.faults = Faults(delay=0.05)
-    assert world.run_till(lambda: (name := world.leader()) is not None and world.raft(name).settled, 10)
+    assert world.run_till(lambda: (name := world.leader()) is not None and world.raft(name).is_established_leader, 10)
     leader = world.leader()
     assert leader is not None
     for _ in range(500):
@@ -215,7 +215,7 @@ def test_lost_entries_are_sent_again() -> None:
     bench.down = set()
     bench.pass_time(TIMEOUT / 2)
     assert bench.nodes["c"].log.commit == 202
-    assert max(len(encode(message)) for _, _, message in bench.sent) <= MESSAGE_LIMIT
+    assert max(len(encode(message)) for _, _, message in bench.sent) <= MAX_MESSAGE_BYTES
 
 
 def test_keep_alives_tell_only_what_was_acknowledged() -> None:
@@ -227,7 +227,7 @@ def test_keep_alives_tell_only_what_was_acknowledged() -> None:
     bench.now = Monotonic(bench.now + TIMEOUT * 0.9)
     for to, message in a.keep_alive():
         assert isinstance(message, AppendEntries)
-        assert (message.previous, message.entries) == (a.log.mark_at(2), ())
+        assert (message.previous, message.entries) == (a.log.point_at(2), ())
         bench.nodes[to].step("a", message, bench.now)
         assert bench.nodes[to].next_deadline >= bench.now + TIMEOUT
         assert bench.nodes[to].log.last_index == 2
@@ -242,11 +242,11 @@ def test_answers_about_entries_never_sent_are_refused() -> None:
 
 
 def test_batches_take_at_least_one_entry() -> None:
-    large = [Entry(i, 2**61, "data", bytes(ENTRY_LIMIT)) for i in (2**61, 2**61 + 1)]
-    assert len(batch(large)) == 1
-    assert len(batch(entries(*[1] * 2000))) > 500
-    message = AppendEntries(2**61, LogPoint(2**61, 2**61 - 1, bytes(32)), bytes(32), batch(large))
-    assert len(encode(message)) <= MESSAGE_LIMIT
+    large = [Entry(i, 2**61, "data", bytes(MAX_ENTRY_BYTES)) for i in (2**61, 2**61 + 1)]
+    assert len(limit_batch(large)) == 1
+    assert len(limit_batch(entries(*[1] * 2000))) > 500
+    message = AppendEntries(2**61, LogPoint(2**61, 2**61 - 1, bytes(32)), bytes(32), limit_batch(large))
+    assert len(encode(message)) <= MAX_MESSAGE_BYTES
     assert decode(encode(message)) == message
 
 
@@ -254,13 +254,13 @@ def test_a_thousand_signatures_fit_into_a_message() -> None:
     claim = Vote("trial", bytes(32), LogPoint(2**61, 2**61, bytes(32)), 2**61, "n" * 63)
     proof = signed(claim, *(f"{number:063}" for number in range(1000)))
     message = RequestVote(2**61, False, 2**61, 2**61, bytes(32), claim.mark, proof, proof)
-    assert len(encode(message)) <= MESSAGE_LIMIT
+    assert len(encode(message)) <= MAX_MESSAGE_BYTES
     assert decode(encode(message)) == message
 
 
 @pytest.mark.parametrize("cut", range(40))
 def test_garbage_is_refused_and_raises_nothing_else(cut: int) -> None:
-    whole = encode(AppendEntries(3, BEGINNING, bytes(32), (Entry(1, 3, "members", encode_membership(members(3))),)))
+    whole = encode(AppendEntries(3, GENESIS, bytes(32), (Entry(1, 3, "members", encode_membership(members(3))),)))
     with pytest.raises(RemoteError):
         decode(whole[: cut * len(whole) // 40])
     flipped = bytearray(whole)

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from appliance.common.errors import RemoteError
-from appliance.common.ids import LAST_TERM, Monotonic, Term
+from appliance.common.ids import MAX_TERM, Monotonic, Term
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import BEGINNING, unchained
+from appliance.raft.hash_chain import GENESIS, unchained_point
 from appliance.raft.membership import Membership
 from appliance.raft.messages import (
     AppendEntries,
@@ -57,9 +57,9 @@ def test_a_compaction_keeps_what_the_entries_amount_to() -> None:
     a.compact(a.log.commit, b"twenty", keep=5)
     ready = a.ready()
     assert ready.compaction is not None
-    chain = a.log.last_mark.chain
+    chain = a.log.last_point.chain
     assert ready.compaction.snapshot == Snapshot(22, 1, members(3), {"a": 1}, "a", {}, b"twenty", chain)
-    assert ready.compaction.start == bench.nodes["b"].log.mark_at(17)
+    assert ready.compaction.start == bench.nodes["b"].log.point_at(17)
     assert [entry.index for entry in ready.compaction.entries] == [18, 19, 20, 21, 22]
     assert (ready.truncate_from, ready.entries) == (None, ())
     assert a.log.term_at(16) is None
@@ -97,7 +97,7 @@ def test_a_follower_that_lacks_what_is_left_out_gets_the_snapshot() -> None:
     bench.pass_time(2 * TIMEOUT)
     assert [(name, taken.index, taken.state) for name, taken in bench.restored] == [("c", 32, b"thirty")]
     assert [entry.index for entry in bench.applied["c"]] == [1, 2, 33, 34]
-    assert bench.nodes["c"].log.turns.taken == {"a": 1}
+    assert bench.nodes["c"].log.turns.counts == {"a": 1}
 
 
 def test_offers_go_out_with_heartbeats_and_no_faster() -> None:
@@ -119,7 +119,7 @@ def test_offers_go_out_with_heartbeats_and_no_faster() -> None:
             elif isinstance(message, SnapshotOffer):
                 offers += 1
                 a.step("c", AppendEntriesReply(1, True, 2, 2), bench.now)
-    assert a.transfer(bench.now, "c"), "it counts as live"
+    assert a.transfer_leadership(bench.now, "c"), "it counts as live"
     assert beats - 3 <= offers <= beats
 
 
@@ -128,32 +128,32 @@ def test_an_offer_asks_for_a_snapshot_until_there_is_one() -> None:
     for _ in range(2):
         raft.step("a", SnapshotOffer(2, 10), T0)
         ready = raft.ready()
-        assert ready.fetch == ("a",)
+        assert ready.fetch_from == ("a",)
         assert answers(ready) == [(True, 1)]
-    raft.install("a", snapshot(12, 2), T0)
+    raft.install_snapshot("a", snapshot(12, 2), T0)
     ready = raft.ready()
     assert ready.compaction is not None
-    assert ready.restored is not None
+    assert ready.snapshot is not None
     assert ready.hard_state is not None
-    assert (ready.compaction.start, ready.compaction.entries) == (unchained((2, 12)), ())
-    assert (ready.restored.state, ready.hard_state.commit) == (b"state", 12)
+    assert (ready.compaction.start, ready.compaction.entries) == (unchained_point((2, 12)), ())
+    assert (ready.snapshot.state, ready.hard_state.commit) == (b"state", 12)
     assert answers(ready) == [(True, 12)]
     raft.step("a", SnapshotOffer(2, 10), T0)
-    assert raft.ready().fetch == ()
+    assert raft.ready().fetch_from == ()
 
 
 def test_who_has_not_seen_the_votes_obtains_no_snapshot() -> None:
     raft = core("c", 3)
     raft.step("a", SnapshotOffer(1, 10), T0)
-    raft.install("a", snapshot(12, 1), T0)
+    raft.install_snapshot("a", snapshot(12, 1), T0)
     ready = raft.ready()
-    assert (ready.fetch, ready.compaction, raft.log.commit) == ((), None, 0)
+    assert (ready.fetch_from, ready.compaction, raft.log.commit) == ((), None, 0)
 
 
 def test_a_snapshot_that_the_log_covers_keeps_the_entries_behind_it() -> None:
     """Figure 13, rule 6."""
     raft = following(entries(1, 1, 1, 1), 1, 1)
-    raft.install("a", snapshot(3, 1), T0)
+    raft.install_snapshot("a", snapshot(3, 1), T0)
     assert raft.log.last_index == 4
     ready = raft.ready()
     assert ready.compaction is not None
@@ -171,14 +171,14 @@ def test_an_offer_is_answered_with_what_is_committed_only() -> None:
 def test_a_snapshot_that_contradicts_the_log_replaces_all_of_it() -> None:
     """Figure 13, rule 7."""
     raft = following(entries(1, 2, 2, 2), 1, 3)
-    raft.install("a", snapshot(3, 3), T0)
+    raft.install_snapshot("a", snapshot(3, 3), T0)
     assert (raft.log.last_index, raft.log.last_term, raft.log.commit) == (3, 3, 3)
 
 
 def test_a_snapshot_from_elsewhere_or_of_old_is_ignored() -> None:
     raft = following(entries(1, 1, 1), 3, 1)
-    raft.install("x", snapshot(9, 1), T0)
-    raft.install("a", snapshot(2, 1), T0)
+    raft.install_snapshot("x", snapshot(9, 1), T0)
+    raft.install_snapshot("a", snapshot(2, 1), T0)
     assert raft.ready().compaction is None
     assert raft.log.commit == 3
 
@@ -186,7 +186,7 @@ def test_a_snapshot_from_elsewhere_or_of_old_is_ignored() -> None:
 def test_a_snapshot_of_a_later_term_than_its_leaders_is_ignored() -> None:
     """This node would then follow no leader before that term."""
     raft = following(entries(1, 1, 1), 3, 1)
-    raft.install("a", snapshot(9, LAST_TERM), T0)
+    raft.install_snapshot("a", snapshot(9, MAX_TERM), T0)
     follow(raft, "b", 2)
 
 
@@ -195,12 +195,12 @@ def test_one_liar_can_give_nobody_a_false_state() -> None:
     raft = Bench(4, guarded=True).nodes["d"]
     follow(raft, "a", 1)
     raft.step("a", SnapshotOffer(1, 10), T0)
-    assert raft.ready().fetch in {("a", "b"), ("a", "c")}
+    assert raft.ready().fetch_from in {("a", "b"), ("a", "c")}
     for node, state in [("a", b"false"), ("x", b"false"), ("a", b"false"), ("b", b"true")]:
-        raft.install(node, snapshot(10, 1, state), T0)
-        assert raft.ready().restored is None
-    raft.install("c", snapshot(10, 1, b"true"), T0)
-    restored = raft.ready().restored
+        raft.install_snapshot(node, snapshot(10, 1, state), T0)
+        assert raft.ready().snapshot is None
+    raft.install_snapshot("c", snapshot(10, 1, b"true"), T0)
+    restored = raft.ready().snapshot
     assert restored is not None
     assert restored.state == b"true"
 
@@ -215,9 +215,9 @@ def test_a_snapshot_that_contradicts_what_is_proven_is_ignored() -> None:
     leader, raft = leading(3), core("c", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2)), T0)
-    raft.step("a", signed(Vote("held", raft.voters.key, leader.log.last_mark), "a", "b"), T0)
+    raft.step("a", signed(Vote("held", raft.voters.key, leader.log.last_point), "a", "b"), T0)
     follow(raft, "b", 2)
-    raft.install("b", snapshot(1, 2), T0)
+    raft.install_snapshot("b", snapshot(1, 2), T0)
     assert raft.log.commit == 0
 
 
@@ -225,12 +225,12 @@ def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
     raft = following(entries(1, 1, 1, 1), 3, 1)
     raft.compact(raft.log.commit, b"state", keep=1)
     raft.ready()
-    assert raft.log.start == 2
-    raft.step("a", AppendEntries(1, BEGINNING, raft.voters.key, tuple(entries(1, 1, 1, 1, 1))), T0)
+    assert raft.log.compacted_index == 2
+    raft.step("a", AppendEntries(1, GENESIS, raft.voters.key, tuple(entries(1, 1, 1, 1, 1))), T0)
     ready = raft.ready()
     assert [entry.index for entry in ready.entries] == [5]
     assert answers(ready) == [(True, 5)]
-    raft.step("a", AppendEntries(1, BEGINNING, raft.voters.key, tuple(entries(1))), T0)
+    raft.step("a", AppendEntries(1, GENESIS, raft.voters.key, tuple(entries(1))), T0)
     assert answers(raft.ready()) == [(True, 1)]
 
 
@@ -239,13 +239,13 @@ def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
     [
         (PersistedLog(entries(1, 1)), 0, 2),
         (
-            PersistedLog(entries(1, 1, 1), BEGINNING, snapshot(2, 1)),
+            PersistedLog(entries(1, 1, 1), GENESIS, snapshot(2, 1)),
             0,
             3,
         ),  # crashed between snapshot and log: it is covered
-        (PersistedLog(entries(1, 1), BEGINNING, snapshot(5, 1)), 5, 0),  # the log ends before it
-        (PersistedLog(entries(1, 2, 2), BEGINNING, snapshot(3, 3)), 3, 0),  # the log contradicts it
-        (PersistedLog(entries(1, 1, 1)[2:], unchained((1, 2)), snapshot(2, 1)), 2, 1),
+        (PersistedLog(entries(1, 1), GENESIS, snapshot(5, 1)), 5, 0),  # the log ends before it
+        (PersistedLog(entries(1, 2, 2), GENESIS, snapshot(3, 3)), 3, 0),  # the log contradicts it
+        (PersistedLog(entries(1, 1, 1)[2:], unchained_point((1, 2)), snapshot(2, 1)), 2, 1),
     ],
 )
 def test_a_crash_between_snapshot_and_log_is_put_right(kept: PersistedLog, start: Index, left: int) -> None:
@@ -254,7 +254,9 @@ def test_a_crash_between_snapshot_and_log_is_put_right(kept: PersistedLog, start
 
 
 def test_snapshots_come_back_as_they_were_and_rubbish_is_refused() -> None:
-    whole = encode_snapshot(Snapshot(9, 2, membership.of("ab"), {"a": 3}, None, {}, b"\x00" * 50, bytes(32)))
+    whole = encode_snapshot(
+        Snapshot(9, 2, membership.make_membership("ab"), {"a": 3}, None, {}, b"\x00" * 50, bytes(32))
+    )
     assert encode_snapshot(decode_snapshot(whole)) == whole
     for cut in range(len(whole)):
         with pytest.raises(RemoteError):
@@ -280,7 +282,7 @@ def test_the_reason_of_a_refusal_quotes_nothing_that_a_peer_wrote(words: str) ->
         assert refused.value.reason == "not a snapshot of consensus"
     for index in (7, 2**61):
         with pytest.raises(RemoteError) as refused:
-            decode(encode(AppendEntries(2, unchained((1, index)), b"", tuple(entries(1)))))
+            decode(encode(AppendEntries(2, unchained_point((1, index)), b"", tuple(entries(1)))))
         assert refused.value.reason == "entries that don't follow one another"
 
 
@@ -300,7 +302,7 @@ def test_entries_that_reach_over_the_snapshot_must_agree_with_it() -> None:
     raft.compact(raft.log.commit, b"", keep=0)
     lies = tuple(Entry(index, 1, "data", b"") for index in range(1, 5))
     with pytest.raises(RemoteError, match="in the place of others that stand"):
-        raft.step("a", AppendEntries(2, BEGINNING, raft.voters.key, lies), T0)
+        raft.step("a", AppendEntries(2, GENESIS, raft.voters.key, lies), T0)
     assert raft.log.last_index == 3
 
 

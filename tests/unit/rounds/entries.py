@@ -4,10 +4,10 @@ import itertools
 
 import msgspec
 
-from appliance.common.ids import Monotonic, NodeName, StudyName, digest_of
+from appliance.common.ids import Monotonic, NodeName, StudyName, compute_digest
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Delivery, Models, Privacy
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.protocol.requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.rounds.aggregator_state import RoundState
 from appliance.rounds.exchange import LeaderContext
@@ -17,7 +17,7 @@ from appliance.rounds.studies import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))
-FIRST = FirstModel(digest_of(b"m0"))
+FIRST = InitialModel(compute_digest(b"m0"))
 
 
 def model(round_: int, name: str = "", *, base: str | None = None, **changes: object) -> GlobalModel:
@@ -30,8 +30,8 @@ def model(round_: int, name: str = "", *, base: str | None = None, **changes: ob
         round=round_,
         term=1,
         leader="node0",
-        digest=digest_of((name or f"m{round_}").encode()),
-        base=None if first else digest_of(before.encode()),
+        digest=compute_digest((name or f"m{round_}").encode()),
+        base=None if first else compute_digest(before.encode()),
         members=5,
         updates=3,
         samples=300,
@@ -63,13 +63,13 @@ class Log:
     def ask(self, by: NodeName, change: Change) -> str:
         """Commit what a node asks for; return why it is refused, or nothing."""
         request = next(self._numbers).to_bytes(16)
-        self.studies.apply(CommittedChange(request, by, 0.0, change))
-        return self.studies.answers[request]
+        self.studies.apply_change(CommittedChange(request, by, 0.0, change))
+        return self.studies.results[request]
 
     def start(self, name: StudyName, *sites: NodeName, columns: int = 0, **changes: object) -> None:
         """Have node0 start a study, and these sites approve it; ``changes``: of the study."""
         study = msgspec.structs.replace(STUDY, name=name, **changes)
-        assert self.ask("node0", StartStudy(study, FirstModel(digest_of(name.encode()), columns=columns))) == ""
+        assert self.ask("node0", StartStudy(study, InitialModel(compute_digest(name.encode()), columns=columns))) == ""
         for site in sites:
             assert self.ask(site, SetApproval(name, study.digest, approves=True)) == ""
 
@@ -79,21 +79,29 @@ class Log:
 
     def next(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
         """Return what the leader proposes in a study's next round; ``accuracy``: of the model before."""
-        agenda = self.studies.agenda(self.studies.by_name[name])
+        agenda = self.studies.build_plan(self.studies.by_name[name])
         round_ = RoundState(agenda, Monotonic(0.0), Monotonic(60.0))
         is_new = agenda.head is not None and agenda.kind != "judge"
-        round_.digest = digest_of(f"{name} {agenda.round}".encode()) if is_new else agenda.base
-        round_.judged = None if accuracy is None else Metrics(accuracy, 0.5, 100)
-        return round_.as_global_model(1, "node0", Monotonic(1.0))
+        round_.digest = compute_digest(f"{name} {agenda.round}".encode()) if is_new else agenda.base
+        round_.base_metrics = None if accuracy is None else Metrics(accuracy, 0.5, 100)
+        return round_.build_global_model(1, "node0", Monotonic(1.0))
 
     def train(self, name: StudyName, *accuracies: float | None) -> None:
         """Commit a round for each of these."""
         for accuracy in accuracies:
-            assert self.studies.add(self.next(name, accuracy))
+            assert self.studies.apply_model(self.next(name, accuracy))
 
 
 def facts(studies: Studies) -> tuple[object, ...]:
     """Return all that a node knows of its studies, to be compared with another node's."""
-    of_each = [(state.outcome, state.lineage.best, state.lineage.judged) for state in studies.by_name.values()]
-    order = [state.study.name for state in studies.waiting()]
-    return studies.encode(), of_each, order, studies.kept(Models(keep=2, hourly=1, daily=1)), studies.had_any
+    of_each = [
+        (state.stop_reason, state.lineage.best, state.lineage.last_evaluated) for state in studies.by_name.values()
+    ]
+    order = [state.study.name for state in studies.queue()]
+    return (
+        studies.encode(),
+        of_each,
+        order,
+        studies.retained_models(Models(keep=2, hourly=1, daily=1)),
+        studies.has_history,
+    )

@@ -3,10 +3,10 @@
 import msgspec
 
 from appliance.aggregation.update_validation import check_samples
-from appliance.common.ids import Monotonic, digest_of
-from appliance.common.model_metadata import MOST_SAMPLES, GlobalModel
+from appliance.common.ids import Monotonic, compute_digest
+from appliance.common.model_metadata import MAX_SAMPLES, GlobalModel
 from appliance.common.settings import Privacy
-from appliance.exchange.sealed.actions import OpenedUpdate, TokenKeyMade
+from appliance.exchange.sealed.actions import TokenKeyCreated, UpdateDecrypted
 from appliance.exchange.sealed.aggregator import SealedCollector
 from appliance.protocol.messages import UpdateReady
 from appliance.rounds.aggregator_state import RollbackTarget, RoundState
@@ -18,13 +18,13 @@ NOW = Monotonic(0.0)
 def _opened() -> tuple[RoundState, SealedCollector]:
     study = agenda(model(0))
     gathering = SealedCollector(study, chair())
-    gathering.take(TokenKeyMade(bytes(256)), NOW, is_open=True)
-    return RoundState(study, NOW, Monotonic(60.0), updates=gathering), gathering
+    gathering.handle_event(TokenKeyCreated(bytes(256)), NOW, is_open=True)
+    return RoundState(study, NOW, Monotonic(60.0), collector=gathering), gathering
 
 
 def _deliver(gathering: SealedCollector, number: int, token: bytes, refusal: str = "") -> None:
-    update = OpenedUpdate(number, number.to_bytes(16), token, 1, model(0).digest, 100, refusal)
-    gathering.take(update, NOW, is_open=True)
+    update = UpdateDecrypted(number, number.to_bytes(16), token, 1, model(0).digest, 100, refusal)
+    gathering.handle_event(update, NOW, is_open=True)
 
 
 def test_only_tokens_stand_for_members() -> None:
@@ -32,44 +32,44 @@ def test_only_tokens_stand_for_members() -> None:
     collected, gathering = _opened()
     for number in range(1000):
         _deliver(gathering, number, b"", "no token")
-    assert collected.answered == 0
+    assert collected.received_count == 0
     for number in range(1000):
         _deliver(gathering, number, b"one", "has another shape")
-    assert collected.answered == 1
+    assert collected.received_count == 1
     _deliver(gathering, 1, b"one")
     _deliver(gathering, 2, b"one")
-    assert (collected.answered, collected.counted) == (1, 1), "its token was used for another update"
+    assert (collected.received_count, collected.accepted_count) == (1, 1), "its token was used for another update"
 
 
 def test_whatever_samples_updates_claim_the_committed_entry_can_be_read() -> None:
     """An entry that no node can read ends every node: one absurd count beside an honest one must not make it."""
-    check_samples(MOST_SAMPLES)
+    check_samples(MAX_SAMPLES)
     collected, gathering = _opened()
-    gathering.accepted = {number.to_bytes(16): MOST_SAMPLES for number in range(100_000)}
-    collected.digest = digest_of(b"m1")
-    made = collected.as_global_model(1, "node0", Monotonic(5.0))
+    gathering.accepted = {number.to_bytes(16): MAX_SAMPLES for number in range(100_000)}
+    collected.digest = compute_digest(b"m1")
+    made = collected.build_global_model(1, "node0", Monotonic(5.0))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(made), type=GlobalModel) == made
 
 
 def test_what_a_study_has_told_of_a_row_never_becomes_less() -> None:
     """An absent site lags behind, and a rollback takes nothing back."""
     collected, _ = _opened()
-    collected.agenda = agenda(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
-    collected.hear("node1", UpdateReady(1, 1, epsilon=1.2))
-    assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.5
-    collected.hear("node2", UpdateReady(1, 1, epsilon=1.8))
-    assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
-    collected.back = RollbackTarget(model(0), "it was better")
-    assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
-    collected.hear("node2", UpdateReady(1, 1, epsilon=99.0))
-    assert collected.as_global_model(1, "node0", Monotonic(5.0)).epsilon == 2.0, "followers would reject more"
+    collected.plan = agenda(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
+    collected.record_status("node1", UpdateReady(1, 1, epsilon=1.2))
+    assert collected.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.5
+    collected.record_status("node2", UpdateReady(1, 1, epsilon=1.8))
+    assert collected.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
+    collected.rollback = RollbackTarget(model(0), "it was better")
+    assert collected.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.8
+    collected.record_status("node2", UpdateReady(1, 1, epsilon=99.0))
+    assert collected.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 2.0, "followers would reject more"
 
 
 def test_an_entry_names_the_key_of_the_updates_that_it_is_made_of() -> None:
     """By that a node knows whether its own counted. A round that ends with an earlier model has counted none."""
     collected, gathering = _opened()
-    assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""
+    assert collected.build_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""
     _deliver(gathering, 1, b"one")
-    assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b"key"
-    collected.back = RollbackTarget(model(0), "it was better")
-    assert collected.as_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""
+    assert collected.build_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b"key"
+    collected.rollback = RollbackTarget(model(0), "it was better")
+    assert collected.build_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""

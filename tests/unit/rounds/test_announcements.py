@@ -5,7 +5,7 @@ import pytest
 
 from appliance.common.ids import Monotonic
 from appliance.common.settings import Aggregation, Rounds, StrategyName
-from appliance.exchange.factory import gathering_for
+from appliance.exchange.factory import create_collector
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import RoundAnnouncement, decode_statement, encode
 from appliance.rounds.actions import BroadcastStatement
@@ -21,12 +21,12 @@ def _opened(
 ) -> tuple[Aggregator, Monotonic]:
     now = Monotonic(50.0)
     nodes = frozenset(f"node{index}" for index in range(members))
-    aggregator = Aggregator("node0", "c", nodes, {HEAD.digest}, key_rounds=100, gather=gathering_for)
-    aggregator.lead(
+    aggregator = Aggregator("node0", "c", nodes, {HEAD.digest}, key_rounds=100, collector_factory=create_collector)
+    aggregator.start(
         1, agenda(msgspec.structs.replace(HEAD, **head), rounds=rounds, aggregation=Aggregation(strategy)), now
     )
-    aggregator.key_ready(1, bytes(32), bytes(256), now)
-    aggregator.take(sealed.TokenKeyMade(bytes(256)), now, of=(1, 5))
+    aggregator.on_key_ready(1, bytes(32), bytes(256), now)
+    aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), now, for_round=(1, 5))
     assert aggregator.phase is AggregatorPhase.COLLECTING
     return aggregator, now
 
@@ -47,7 +47,7 @@ def test_without_a_setting_the_quorum_is_a_majority(members: int, quorum: int) -
 def test_the_quorum_is_never_below_what_the_strategy_needs(members: int, set_to: int | None, quorum: int) -> None:
     aggregator, now = _opened(members, Rounds(quorum=set_to), "krum")
     assert _opening(aggregator, now + 1).quorum == quorum
-    aggregator.members_changed(frozenset({"node0", "node1"}), Monotonic(now + 2))
+    aggregator.on_members_changed(frozenset({"node0", "node1"}), Monotonic(now + 2))
     assert _opening(aggregator, now + 4).quorum == (set_to or 5), "fewer members do not weaken it"
 
 
@@ -62,7 +62,7 @@ def test_the_seconds_left_are_never_negative(later: float) -> None:
 def test_a_member_that_is_heard_again_is_not_called_down_though_it_has_not_reported() -> None:
     absent = {"node1": "down", "node2": "stopped", "node3": "disk", "node4": "down"}
     aggregator, now = _opened(5, Rounds(), absent=absent)
-    aggregator.live_changed(frozenset({"node1", "node2", "node3"}), now)
+    aggregator.on_live_peers_changed(frozenset({"node1", "node2", "node3"}), now)
     opening = _opening(aggregator, now + 1)
     assert opening.absent == {"node3": "disk", "node4": "down"}
     assert opening.training == ("node0", "node1", "node2")

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.common.ids import Digest, Monotonic, Round, digest_of
+from appliance.common.ids import Digest, Monotonic, Round, compute_digest
 from appliance.common.model_metadata import GlobalModel, Metrics
 from appliance.common.settings import Rounds
-from appliance.exchange.factory import gathering_for
+from appliance.exchange.factory import create_collector
 from appliance.exchange.sealed import actions as sealed
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import ModelStoredAck
 from appliance.rounds import actions
 from appliance.rounds.aggregator import Aggregator
@@ -34,7 +34,7 @@ GOOD = 0.5
 
 
 def _digest(name: str) -> Digest:
-    return digest_of(name.encode())
+    return compute_digest(name.encode())
 
 
 def _agenda(what: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
@@ -93,8 +93,8 @@ class Watched:
     head: GlobalModel = HEAD
     round: Round = 5
     agenda: RoundPlan | None = None
-    opened: dict[int, OpenedUpdate] = field(default_factory=dict)
-    counted: list[OpenedUpdate] = field(default_factory=list)
+    opened: dict[int, UpdateDecrypted] = field(default_factory=dict)
+    counted: list[UpdateDecrypted] = field(default_factory=list)
     answered: set[int] = field(default_factory=set)
     told_stored: set[tuple[str, ModelStoredAck]] = field(default_factory=set)
     wanted: Digest | None = None
@@ -102,7 +102,13 @@ class Watched:
 
     def __post_init__(self) -> None:
         self.aggregator = Aggregator(
-            "node0", "c", MEMBERS, self.stored, key_rounds=100, way_back=_way_back, gather=gathering_for
+            "node0",
+            "c",
+            MEMBERS,
+            self.stored,
+            key_rounds=100,
+            rollback_for_metrics=_way_back,
+            collector_factory=create_collector,
         )
 
     def feed(self, event: tuple[object, ...]) -> None:
@@ -110,7 +116,7 @@ class Watched:
         asked = self._pass(event)
         for action in asked:
             self._check(action)
-        wait = self.aggregator.waiting
+        wait = self.aggregator.wait_reason
         assert wait.reason
         assert wait.until is None or math.isfinite(wait.until)
 
@@ -126,13 +132,13 @@ class Watched:
                 self.stored.clear()
                 if stored:
                     self.stored.update((HEAD.digest, _digest("m0")))
-                return aggregator.lead(self.term, self._next(what), now)
+                return aggregator.start(self.term, self._next(what), now)
             case ("stop",):
                 return aggregator.stop(now)
             case ("key", int(term)):
-                return aggregator.key_ready(self.term - term + 1, bytes(32), bytes(256), now)
+                return aggregator.on_key_ready(self.term - term + 1, bytes(32), bytes(256), now)
             case ("live", set(live)):
-                return aggregator.live_changed(frozenset(live), now)
+                return aggregator.on_live_peers_changed(frozenset(live), now)
             case ("update", int(number), int(round_), str(base), str(refusal)):
                 return self._update(number, round_, _digest(base), refusal)
             case ("good update", int(number)):
@@ -141,39 +147,39 @@ class Watched:
                 # Whatever comes late, the thread makes what it was asked for.
                 made = self._asked_for(name)
                 self.stored.add(made)
-                return aggregator.aggregated(self.term - term + 1, round_, AggregationResult(made), now)
+                return aggregator.on_aggregated(self.term - term + 1, round_, AggregationResult(made), now)
             case ("make", float(accuracy)):
                 return self._make(accuracy)
             case ("roll back",) if aggregator.phase is not AggregatorPhase.INACTIVE and aggregator.rollback is None:
                 return aggregator.roll_back(OLD, now)
-            case ("turn", str(what)) if aggregator.may_turn:
-                return aggregator.turn_to(self._next(what), now)
+            case ("turn", str(what)) if aggregator.can_switch_study:
+                return aggregator.switch_study(self._next(what), now)
             case ("stored", str(peer), int(term), int(round_), str(name)):
                 answer = ModelStoredAck(self.term - term + 1, round_, _digest(name))
                 self.told_stored.add((peer, answer))
-                return aggregator.told(peer, answer, now)
+                return aggregator.on_member_message(peer, answer, now)
             case ("failed", int(term), int(round_)):
-                return aggregator.aggregation_failed(self.term - term + 1, round_, "no space", now)
+                return aggregator.on_aggregation_failed(self.term - term + 1, round_, "no space", now)
             case ("committed", str(what)) if self.proposed is not None:
                 committed, self.round = self.proposed, self.proposed.round + 1
                 self.head = self.head if committed.is_tally else committed
-                return aggregator.committed(committed, self._next(what), now)
+                return aggregator.on_model_committed(committed, self._next(what), now)
             case ("left out", str(what)) if (
                 self.proposed is not None and aggregator.phase is AggregatorPhase.COMMITTING
             ):
-                return aggregator.turn_to(self._next(what), now)
+                return aggregator.switch_study(self._next(what), now)
             case ("refused",):
-                return aggregator.proposal_refused(now)
+                return aggregator.on_proposal_rejected(now)
             case ("hand over",):
-                return aggregator.hand_over(now)
+                return aggregator.begin_leadership_transfer(now)
             case ("declined",):
-                return aggregator.hand_over_declined(now)
+                return aggregator.on_transfer_declined(now)
             case ("has", str(name)):
                 self.stored.add(_digest(name))
-                return aggregator.model_stored(_digest(name), now)
+                return aggregator.on_model_stored(_digest(name), now)
             case ("lost", str(name)):
                 self.stored.discard(_digest(name))
-                aggregator.models_dropped(frozenset({_digest(name)}))
+                aggregator.on_models_dropped(frozenset({_digest(name)}))
                 return []
             case ("later", float(seconds)):
                 self.now = Monotonic(now + seconds)
@@ -189,14 +195,14 @@ class Watched:
         judged = None if self.wanted else Metrics(accuracy, 1.0, 10)
         made = AggregationResult(self._asked_for("m5"), judged)
         self.stored.add(made.digest)
-        return self.aggregator.aggregated(self.term, self.round, made, self.now)
+        return self.aggregator.on_aggregated(self.term, self.round, made, self.now)
 
     def _update(self, number: int, round_: int, base: Digest, refusal: str) -> list[actions.AggregatorAction]:
         handle = len(self.opened)
-        self.opened[handle] = OpenedUpdate(
+        self.opened[handle] = UpdateDecrypted(
             handle, bytes([number]) * 16, bytes([number % 3]) * 32, round_, base, 100, refusal
         )
-        return self.aggregator.take(self.opened[handle], self.now)
+        return self.aggregator.on_collector_event(self.opened[handle], self.now)
 
     def _check(self, action: actions.AggregatorAction) -> None:
         match action:
@@ -207,12 +213,12 @@ class Watched:
             case actions.RestoreModel(term, round_, digest):
                 assert self.agenda is not None
                 assert (term, round_) == (self.term, self.agenda.round)
-                assert digest == (self.agenda.first.digest if self.agenda.head is None else OLD.digest)
+                assert digest == (self.agenda.initial.digest if self.agenda.head is None else OLD.digest)
                 self.counted, self.wanted = [], digest
-            case sealed.CountUpdate(handle):
+            case sealed.AddUpdate(handle):
                 update = self.opened[handle]
                 assert self.agenda is not None
-                assert (update.round, update.base, update.refusal) == (self.agenda.round, self.agenda.base, "")
+                assert (update.round, update.base, update.rejection) == (self.agenda.round, self.agenda.base, "")
                 assert update.update_id not in {other.update_id for other in self.counted}, "invariant 4"
                 assert update.token not in {other.token for other in self.counted}, "two updates of one member"
                 self.counted.append(update)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from appliance.common.metrics import MetricSpec
-from appliance.common.model_metadata import LATEST, GlobalModel, Metrics
+from appliance.common.model_metadata import MAX_WALL_TIME, GlobalModel, Metrics
 from appliance.common.settings import Models
 from appliance.rounds.lineage import Lineage
 from tests.unit.rounds.entries import model
@@ -121,15 +121,15 @@ def _judged(accuracy: float, auroc: float | None = None) -> Metrics:
 
 def test_a_model_is_judged_in_the_round_after_its_own() -> None:
     lineage = Lineage()
-    assert (lineage.judged, lineage.best) == (None, None)
+    assert (lineage.last_evaluated, lineage.best) == (None, None)
     for version, accuracy in enumerate([None, 0.1, 0.9, 0.7]):
         judged = None if accuracy is None else _judged(accuracy)
         assert lineage.apply(model(version, judged=judged))
-    assert lineage.judged == (lineage.at(2), _judged(0.7))
-    assert lineage.best == (lineage.at(1), _judged(0.9))
+    assert lineage.last_evaluated == (lineage.get(2), _judged(0.7))
+    assert lineage.best == (lineage.get(1), _judged(0.9))
     # A round without counts says nothing of its base.
     assert lineage.apply(model(4))
-    assert lineage.judged == (lineage.at(2), _judged(0.7))
+    assert lineage.last_evaluated == (lineage.get(2), _judged(0.7))
     assert Lineage(lineage.models).best == lineage.best
 
 
@@ -139,13 +139,13 @@ def test_bytes_that_are_judged_again_are_as_good_as_they_were_found_last() -> No
         assert lineage.apply(entry)
     assert lineage.apply(model(3, "m0", base="m2", rolled_back_to=0))
     assert lineage.apply(model(4, base="m0", judged=_judged(0.3)))
-    assert lineage.best == (lineage.at(1), _judged(0.5))
+    assert lineage.best == (lineage.get(1), _judged(0.5))
 
 
 def test_the_best_model_is_the_best_by_the_metric_that_is_watched() -> None:
     entries = [model(0), model(1, judged=_judged(0.99, 0.5)), model(2, judged=_judged(0.9, 0.8))]
-    assert Lineage(entries, fresh=0).best == (entries[0], _judged(0.99, 0.5))
-    assert Lineage(entries, MetricSpec("auroc", "higher"), fresh=0).best == (entries[1], _judged(0.9, 0.8))
+    assert Lineage(entries, untrained_versions=0).best == (entries[0], _judged(0.99, 0.5))
+    assert Lineage(entries, MetricSpec("auroc", "higher"), untrained_versions=0).best == (entries[1], _judged(0.9, 0.8))
     assert Lineage(entries).best == (entries[1], _judged(0.9, 0.8)), "nobody has trained the first one"
 
 
@@ -154,7 +154,7 @@ def test_the_best_model_is_the_best_by_the_metric_that_is_watched() -> None:
 
 def _kept(lineage: Lineage, **rule: int) -> set[int]:
     """Return the versions whose bytes are kept."""
-    found = lineage.kept(Models(**{"keep": 2, "hourly": 0, "daily": 0, **rule}))
+    found = lineage.retained_models(Models(**{"keep": 2, "hourly": 0, "daily": 0, **rule}))
     return {each.version for each in lineage.models if each.digest in found}
 
 
@@ -201,10 +201,11 @@ def test_an_entry_with_a_number_that_can_not_be_is_none(field: str, value: float
 
 
 @pytest.mark.parametrize(
-    ("now", "told"), [(-1e300, 0.0), (-1.0, 0.0), (1.8e9, 1.8e9), (LATEST, LATEST), (2 * LATEST, LATEST)]
+    ("now", "told"),
+    [(-1e300, 0.0), (-1.0, 0.0), (1.8e9, 1.8e9), (MAX_WALL_TIME, MAX_WALL_TIME), (2 * MAX_WALL_TIME, MAX_WALL_TIME)],
 )
 def test_whatever_an_honest_leaders_clock_says_its_entry_is_read_by_all(now: float, told: float) -> None:
-    stamped = model(1).stamped(now)
+    stamped = model(1).with_timestamp(now)
     assert stamped.committed_at == told
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(stamped), type=GlobalModel) == stamped
     assert msgspec.json.decode(msgspec.json.encode([stamped]), type=list[GlobalModel]) == [stamped]
@@ -213,27 +214,31 @@ def test_whatever_an_honest_leaders_clock_says_its_entry_is_read_by_all(now: flo
 def test_each_version_costs_the_same_in_a_long_lineage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a node with years of versions would need minutes until it leads."""
     calls = 0
-    value_of = MetricSpec.value_of
+    value_of = MetricSpec.get_value
 
     def counted(measure: MetricSpec, metrics: Metrics) -> float | None:
         nonlocal calls
         calls += 1
         return value_of(measure, metrics)
 
-    monkeypatch.setattr(MetricSpec, "value_of", counted)
+    monkeypatch.setattr(MetricSpec, "get_value", counted)
     lineage = Lineage()
     for version in range(2000):
         assert lineage.apply(model(version, judged=_judged(version % 100 / 100)))
-        assert lineage.race.since <= 2000
+        assert lineage.tracker.since_best <= 2000
     assert calls < 20 * 2000
 
 
 def test_the_oldest_of_very_many_versions_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("appliance.rounds.lineage.KEPT", 20)
-    monkeypatch.setattr("appliance.rounds.lineage.MOST", 25)
+    monkeypatch.setattr("appliance.rounds.lineage.RETAINED_ENTRIES", 20)
+    monkeypatch.setattr("appliance.rounds.lineage.MAX_ENTRIES", 25)
     lineage = Lineage()
     for version in range(57):
         assert lineage.apply(model(version, judged=_judged(0.9 if version == 3 else 0.5 + version / 1000)))
         assert len(lineage.models) < 25
         again = Lineage(lineage.entries)
-        assert (again.best, again.race.since, again.judged) == (lineage.best, lineage.race.since, lineage.judged)
+        assert (again.best, again.tracker.since_best, again.last_evaluated) == (
+            lineage.best,
+            lineage.tracker.since_best,
+            lineage.last_evaluated,
+        )

@@ -1,9 +1,9 @@
 """Members that come and go in mid-round: who is waited for, and what a majority is."""
 
-from appliance.common.ids import Monotonic, digest_of
-from appliance.exchange.factory import gathering_for
+from appliance.common.ids import Monotonic, compute_digest
+from appliance.exchange.factory import create_collector
 from appliance.exchange.sealed import actions as sealed
-from appliance.exchange.sealed.actions import OpenedUpdate
+from appliance.exchange.sealed.actions import UpdateDecrypted
 from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation
 from appliance.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.rounds.aggregator import Aggregator
@@ -11,7 +11,7 @@ from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from tests.unit.rounds.entries import agenda, model
 
 HEAD = model(4)
-PROPOSED = digest_of(b"m5")
+PROPOSED = compute_digest(b"m5")
 NOW = Monotonic(50.0)
 
 
@@ -21,11 +21,13 @@ def nodes(*numbers: int) -> frozenset[str]:
 
 def collecting(members: int) -> Aggregator:
     """Return the aggregator of node0, with round 5 open and all others live."""
-    aggregator = Aggregator("node0", "c", nodes(*range(members)), {HEAD.digest}, key_rounds=100, gather=gathering_for)
-    aggregator.lead(1, agenda(HEAD), NOW)
-    aggregator.key_ready(1, bytes(32), bytes(256), NOW)
-    aggregator.take(sealed.TokenKeyMade(bytes(256)), NOW, of=(1, 5))
-    aggregator.live_changed(nodes(*range(members)), NOW)
+    aggregator = Aggregator(
+        "node0", "c", nodes(*range(members)), {HEAD.digest}, key_rounds=100, collector_factory=create_collector
+    )
+    aggregator.start(1, agenda(HEAD), NOW)
+    aggregator.on_key_ready(1, bytes(32), bytes(256), NOW)
+    aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), NOW, for_round=(1, 5))
+    aggregator.on_live_peers_changed(nodes(*range(members)), NOW)
     assert aggregator.phase is AggregatorPhase.COLLECTING
     return aggregator
 
@@ -34,15 +36,15 @@ def deliver(aggregator: Aggregator, count: int) -> list[AggregatorAction]:
     return [
         action
         for number in range(count)
-        for action in aggregator.take(
-            OpenedUpdate(number, bytes([number]) * 16, bytes([number]) * 32, 5, HEAD.digest, 10, ""), NOW
+        for action in aggregator.on_collector_event(
+            UpdateDecrypted(number, bytes([number]) * 16, bytes([number]) * 32, 5, HEAD.digest, 10, ""), NOW
         )
     ]
 
 
 def replicating(aggregator: Aggregator, members: int) -> None:
     deliver(aggregator, members)
-    aggregator.aggregated(1, 5, AggregationResult(PROPOSED), NOW)
+    aggregator.on_aggregated(1, 5, AggregationResult(PROPOSED), NOW)
     assert aggregator.phase is AggregatorPhase.REPLICATING
 
 
@@ -52,29 +54,31 @@ def is_proposed(actions: list[AggregatorAction]) -> bool:
 
 def store(aggregator: Aggregator, *numbers: int) -> bool:
     """Say that these hold the proposed model; return whether it is proposed then."""
-    return any(is_proposed(aggregator.told(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers)
+    return any(
+        is_proposed(aggregator.on_member_message(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers
+    )
 
 
 def test_a_removed_node_is_not_waited_for() -> None:
     aggregator = collecting(4)
     deliver(aggregator, 3)
     assert aggregator.phase is AggregatorPhase.COLLECTING
-    assert Aggregate(1, 5) in aggregator.members_changed(nodes(0, 1, 2), NOW)
+    assert Aggregate(1, 5) in aggregator.on_members_changed(nodes(0, 1, 2), NOW)
 
 
 def test_a_removed_node_that_could_not_train_is_not_told_of_any_more() -> None:
     aggregator = collecting(4)
-    aggregator.told("node3", Participation(1, 5, "task"), NOW)
-    assert "node3" in aggregator.waiting.reason
-    aggregator.members_changed(nodes(0, 1, 2), NOW)
-    assert aggregator.waiting.reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"
+    aggregator.on_member_message("node3", Participation(1, 5, "task"), NOW)
+    assert "node3" in aggregator.wait_reason.reason
+    aggregator.on_members_changed(nodes(0, 1, 2), NOW)
+    assert aggregator.wait_reason.reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"
 
 
 def test_a_removed_node_is_no_part_of_the_majority_that_stores() -> None:
     aggregator = collecting(5)
     replicating(aggregator, 5)
     assert not store(aggregator, 4)
-    assert not is_proposed(aggregator.members_changed(nodes(0, 1, 2, 3), NOW))
+    assert not is_proposed(aggregator.on_members_changed(nodes(0, 1, 2, 3), NOW))
     assert not store(aggregator, 1), "node0 and node1 of four"
     assert store(aggregator, 2)
 
@@ -83,13 +87,13 @@ def test_a_removal_can_be_what_makes_a_majority() -> None:
     aggregator = collecting(4)
     replicating(aggregator, 4)
     assert not store(aggregator, 1)
-    assert is_proposed(aggregator.members_changed(nodes(0, 1, 2), NOW))
+    assert is_proposed(aggregator.on_members_changed(nodes(0, 1, 2), NOW))
 
 
 def test_a_node_that_came_in_mid_round_is_asked_to_store_and_counts() -> None:
     aggregator = collecting(3)
     replicating(aggregator, 3)
-    aggregator.members_changed(nodes(0, 1, 2, 3), NOW)
+    aggregator.on_members_changed(nodes(0, 1, 2, 3), NOW)
     said = [action for action in aggregator.tick(Monotonic(NOW + 60.0)) if isinstance(action, BroadcastStatement)]
     assert [say.to for say in said if isinstance(say.statement, ModelProposal)] == [nodes(1, 2, 3)]
     assert not store(aggregator, 1)
@@ -98,7 +102,7 @@ def test_a_node_that_came_in_mid_round_is_asked_to_store_and_counts() -> None:
 
 def test_a_leader_that_is_being_removed_does_not_count_itself() -> None:
     aggregator = collecting(3)
-    aggregator.members_changed(nodes(1, 2), NOW)
+    aggregator.on_members_changed(nodes(1, 2), NOW)
     replicating(aggregator, 3)
     assert not store(aggregator, 1), "one of the two that stay"
     assert store(aggregator, 2)

@@ -2,17 +2,17 @@
 
 import pytest
 
-from appliance.common.ids import Digest, Monotonic, digest_of
+from appliance.common.ids import Digest, Monotonic, compute_digest
 from appliance.common.study import Study
-from appliance.exchange.factory import givings
+from appliance.exchange.factory import create_submitters
 from appliance.exchange.sealed import actions as sealed
 from appliance.protocol.messages import LeaderKeyAnnouncement, ModelProposal, RoundAnnouncement, SealingParameters
 from appliance.rounds.actions import FetchModel, ParticipantAction
-from appliance.rounds.exchange import ANSWER_S, FinishedUpdate
+from appliance.rounds.exchange import REPLY_TIMEOUT_S, FinishedUpdate
 from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 
-BASE = digest_of(b"m4")
+BASE = compute_digest(b"m4")
 KEPT = FinishedUpdate(bytes(16), "digits", 5, BASE)
 KEY, KEY_ID = bytes(256), bytes(32)
 NOW = Monotonic(0.0)
@@ -20,8 +20,8 @@ NOW = Monotonic(0.0)
 
 def new_participant(kept: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float) -> Participant:
     transfer = TransferTimeEstimate(int(transfer_s * 2**23))
-    participant = Participant(kept, stored, NOW, transfer=transfer, givings=givings(transfer))
-    participant.learn(Study("digits"))
+    participant = Participant(kept, stored, NOW, transfer=transfer, submitters=create_submitters(transfer))
+    participant.set_study(Study("digits"))
     return participant
 
 
@@ -29,11 +29,11 @@ def hear(
     participant: Participant, now: Monotonic = NOW, leader: str = "node0", term: int = 1
 ) -> list[ParticipantAction]:
     """Let it hear a leader's key, and that a round is open."""
-    participant.announced(LeaderKeyAnnouncement("c", leader, term, KEY_ID, KEY), now)
+    participant.on_key_announcement(LeaderKeyAnnouncement("c", leader, term, KEY_ID, KEY), now)
     opening = RoundAnnouncement(
         "c", leader, term, 5, 4, BASE, "digits", KEY_ID, 0, 5, 3, 600.0, SealingParameters(KEY, True, "float32")
     )
-    return participant.opened(opening, now)
+    return participant.on_round_announcement(opening, now)
 
 
 def opened(
@@ -43,7 +43,10 @@ def opened(
     participant = new_participant(kept, stored, transfer_s)
     did = [
         (0, action)
-        for action in [*hear(participant, NOW, "node0", 1), *participant.take(sealed.TokenReceived(KEY), NOW)]
+        for action in [
+            *hear(participant, NOW, "node0", 1),
+            *participant.on_submitter_event(sealed.TokenReceived(KEY), NOW),
+        ]
     ]
     return did + [(second, one) for second in range(1, 201) for one in participant.tick(Monotonic(float(second)))]
 
@@ -51,28 +54,30 @@ def opened(
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_an_update_is_given_the_time_that_its_bytes_take(transfer_s: float) -> None:
     sent = [
-        second for second, action in opened(KEPT, frozenset({BASE}), transfer_s) if isinstance(action, sealed.Deliver)
+        second
+        for second, action in opened(KEPT, frozenset({BASE}), transfer_s)
+        if isinstance(action, sealed.SendUpdate)
     ]
-    assert sent[:2] == [0, 2 + transfer_s + ANSWER_S]
+    assert sent[:2] == [0, 2 + transfer_s + REPLY_TIMEOUT_S]
 
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_so_is_a_model_that_was_asked_for(transfer_s: float) -> None:
     asked = [second for second, action in opened(None, frozenset(), transfer_s) if isinstance(action, FetchModel)]
-    assert asked[:2] == [0, transfer_s + ANSWER_S]
+    assert asked[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
 
 
 def test_a_new_leader_is_asked_at_once_for_what_the_last_one_did_not_send() -> None:
     participant = new_participant(None, frozenset(), 60.0)
     for leader, term, at in (("node0", 1, NOW), ("node1", 2, Monotonic(1.0))):
-        participant.leader_changed(at)
+        participant.on_leader_changed(at)
         assert FetchModel(BASE) in hear(participant, at, leader, term)
 
 
 def test_a_receipt_takes_no_longer_however_large_the_model_is() -> None:
     participant = new_participant(KEPT, frozenset({BASE}), 60.0)
     hear(participant, NOW, "node0", 1)
-    participant.take(sealed.TokenReceived(KEY), NOW)
-    proposed = ModelProposal("c", "node0", 1, 5, 5, digest_of(b"m5"))
-    assert FetchModel(proposed.digest) not in participant.proposed(proposed, NOW, with_body=True)
-    assert FetchModel(proposed.digest) in participant.tick(Monotonic(ANSWER_S))
+    participant.on_submitter_event(sealed.TokenReceived(KEY), NOW)
+    proposed = ModelProposal("c", "node0", 1, 5, 5, compute_digest(b"m5"))
+    assert FetchModel(proposed.digest) not in participant.on_proposal(proposed, NOW, with_body=True)
+    assert FetchModel(proposed.digest) in participant.tick(Monotonic(REPLY_TIMEOUT_S))

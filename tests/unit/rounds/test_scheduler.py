@@ -5,7 +5,7 @@ from appliance.common.settings import Aggregation, Rounds
 from appliance.protocol.requests import CommittedChange, SetApproval
 from appliance.rounds.actions import SubmitRequest
 from appliance.rounds.plan import RoundPlan
-from appliance.rounds.scheduler import AHEAD_S, PUT_OFF_S, AutoApprover, ModelPrefetcher, StudyScheduler
+from appliance.rounds.scheduler import DEFER_S, PREFETCH_INTERVAL_S, AutoApprover, ModelPrefetcher, StudyScheduler
 from appliance.rounds.studies import Studies
 from appliance.rounds.timing import TransferTimeEstimate
 from tests.unit.rounds.entries import Log
@@ -23,7 +23,7 @@ class Leader:
         self._present: RoundPlan | None = None
 
     def works_on(self, after_s: float = 0.0) -> StudyName | None:
-        self._present = self.turns.agenda(self._log.studies, self._present, Monotonic(NOW + after_s))
+        self._present = self.turns.next_plan(self._log.studies, self._present, Monotonic(NOW + after_s))
         return None if self._present is None else self._present.study.name
 
 
@@ -46,7 +46,7 @@ def test_how_many_sites_are_enough() -> None:
     log.start("a")
     log.start("b", rounds=Rounds(quorum=3))
     log.start("c", aggregation=Aggregation("median"))
-    assert [turns.needed(state) for state in log.studies.by_name.values()] == [2, 3, 3]
+    assert [turns.sites_needed(state) for state in log.studies.by_name.values()] == [2, 3, 3]
 
 
 def test_studies_train_in_the_order_in_which_they_were_started() -> None:
@@ -74,11 +74,11 @@ def test_a_study_that_can_not_go_on_lets_the_next_one_finish() -> None:
     for name in ("a", "b"):
         log.start(name, "node1")
     assert leader.works_on() == "a"
-    leader.turns.put_off("a", NOW)
+    leader.turns.defer("a", NOW)
     assert leader.works_on() == "b"
-    assert leader.works_on(2 * PUT_OFF_S) == "b", "a long training of b is not given up for another try of a"
+    assert leader.works_on(2 * DEFER_S) == "b", "a long training of b is not given up for another try of a"
     log.steer("b", "pause")
-    assert leader.works_on(2 * PUT_OFF_S) == "a"
+    assert leader.works_on(2 * DEFER_S) == "a"
 
 
 def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> None:
@@ -89,7 +89,7 @@ def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> N
     tried = ""
     for second in range(0, 150, 15):
         tried += leader.works_on(second) or "none"
-        leader.turns.put_off(tried[-1], Monotonic(NOW + second))
+        leader.turns.defer(tried[-1], Monotonic(NOW + second))
     assert tried == "abbbaaabbb"
 
 
@@ -97,25 +97,25 @@ def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> N
 
 
 def _commit(studies: Studies, ask: SubmitRequest) -> None:
-    studies.apply(CommittedChange(ask.id, "node1", 0.0, ask.change))
+    studies.apply_change(CommittedChange(ask.id, "node1", 0.0, ask.change))
 
 
 def test_a_site_that_accepts_all_approves_one_study_after_the_other() -> None:
     log, accepting = Log(), AutoApprover("node1")
-    assert accepting.ask(log.studies, NOW) == []
+    assert accepting.poll(log.studies, NOW) == []
     log.start("a")
     log.start("b")
     for name in ("a", "b"):
-        [ask] = accepting.ask(log.studies, NOW)
+        [ask] = accepting.poll(log.studies, NOW)
         assert ask.change == SetApproval(name, log.studies.by_name[name].digest, approves=True)
         _commit(log.studies, ask)
-    assert accepting.ask(log.studies, NOW) == []
+    assert accepting.poll(log.studies, NOW) == []
 
 
 def test_it_asks_again_for_the_same_until_that_is_committed() -> None:
     log, accepting = Log(), AutoApprover("node1")
     log.start("a")
-    asked = [ask for second in range(10) for ask in accepting.ask(log.studies, Monotonic(NOW + second))]
+    asked = [ask for second in range(10) for ask in accepting.poll(log.studies, Monotonic(NOW + second))]
     assert len(asked) == 4, "at growing intervals"
     assert len({ask.id for ask in asked}) == 1, "so it is done once"
 
@@ -124,7 +124,7 @@ def test_what_its_operator_decided_stays() -> None:
     log, accepting = Log(), AutoApprover("node1")
     log.start("a")
     log.ask("node1", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
-    assert accepting.ask(log.studies, NOW) == []
+    assert accepting.poll(log.studies, NOW) == []
 
 
 def test_first_models_are_got_before_their_turn() -> None:
@@ -132,12 +132,12 @@ def test_first_models_are_got_before_their_turn() -> None:
     for name in ("now", "next", "later"):
         log.start(name, "node1")
     log.start("unwanted")
-    present = turns.agenda(log.studies, None, NOW)
+    present = turns.next_plan(log.studies, None, NOW)
     assert present is not None
-    firsts = {name: found.first.digest for name, found in log.studies.by_name.items()}
+    firsts = {name: found.initial.digest for name, found in log.studies.by_name.items()}
 
     def asks(*stored: StudyName) -> StudyName | None:
-        found = ahead.next(turns.able(log.studies), {firsts[name] for name in stored}, present)
+        found = ahead.select(turns.runnable(log.studies), {firsts[name] for name in stored}, present)
         return None if found is None else found.study.name
 
     assert [asks(), asks()] == ["next", "later"], "a model that nobody sends doesn't hold up the others"
@@ -147,5 +147,5 @@ def test_first_models_are_got_before_their_turn() -> None:
 
 def test_a_node_asks_ahead_once_in_a_round_and_again_in_a_long_one() -> None:
     ahead = ModelPrefetcher(TransferTimeEstimate())
-    times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + AHEAD_S)]
+    times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + PREFETCH_INTERVAL_S)]
     assert [ahead.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

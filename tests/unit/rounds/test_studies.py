@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel, RoundKind
 from appliance.common.settings import Delivery, Models, Privacy, Rounds, Training
 from appliance.protocol.requests import CommittedChange, SetApproval, SetStudyState, StartStudy
@@ -26,11 +26,11 @@ def log() -> Log:
 
 def test_who_starts_a_study_has_approved_it() -> None:
     studies = Studies()
-    assert not studies.had_any
-    assert studies.apply(START)
+    assert not studies.has_history
+    assert studies.apply_change(START)
     found = studies.by_name["digits"]
-    assert (found.by, found.at, found.state, found.sites) == ("node0", 5.0, "open", {"node0": True})
-    assert studies.had_any
+    assert (found.started_by, found.started_at, found.state, found.approvals) == ("node0", 5.0, "open", {"node0": True})
+    assert studies.has_history
 
 
 def test_of_two_studies_with_one_name_the_first_wins(log: Log) -> None:
@@ -44,7 +44,7 @@ def test_a_site_decides_and_may_change_its_mind(log: Log) -> None:
     digest = log.studies.by_name["a"].digest
     for approves in (True, False, True):
         assert log.ask("node1", SetApproval("a", digest, approves)) == ""
-        assert log.studies.by_name["a"].sites == {"node0": True, "node1": approves}
+        assert log.studies.by_name["a"].approvals == {"node0": True, "node1": approves}
 
 
 def test_an_approval_is_for_the_study_that_the_operator_saw(log: Log) -> None:
@@ -53,7 +53,7 @@ def test_an_approval_is_for_the_study_that_the_operator_saw(log: Log) -> None:
     log.steer("a", "delete")
     log.start("a", training=Training(epochs=50))
     assert "is another one than its operator saw" in log.ask("node1", SetApproval("a", seen, approves=True))
-    assert log.studies.by_name["a"].sites == {"node0": True}
+    assert log.studies.by_name["a"].approvals == {"node0": True}
 
 
 def test_a_study_pauses_goes_on_and_ends(log: Log) -> None:
@@ -69,7 +69,7 @@ def test_a_study_pauses_goes_on_and_ends(log: Log) -> None:
     for to, refusal, state, why in story:
         assert log.steer("a", to) == refusal
         found = log.studies.by_name["a"]
-        assert (found.state, found.why) == (state, why)
+        assert (found.state, found.state_reason) == (state, why)
     assert log.steer("a", "delete") == ""
     assert log.studies.by_name == {}
 
@@ -86,11 +86,11 @@ def test_what_is_not_there_can_not_be_decided_or_steered(log: Log) -> None:
 def test_a_request_that_is_committed_twice_is_done_once() -> None:
     """The leader died after it had committed it; the node asked the next one, and meanwhile the study was deleted."""
     studies = Studies()
-    assert studies.apply(START)
-    assert studies.apply(CommittedChange(b"1" * 16, "node1", 6.0, SetStudyState("digits", "delete")))
-    assert not studies.apply(START)
+    assert studies.apply_change(START)
+    assert studies.apply_change(CommittedChange(b"1" * 16, "node1", 6.0, SetStudyState("digits", "delete")))
+    assert not studies.apply_change(START)
     assert studies.by_name == {}
-    assert studies.answers[START.request] == "", "it was done"
+    assert studies.results[START.request] == "", "it was done"
 
 
 # --- models -----------------------------------------------------------------------------------------------------------
@@ -114,13 +114,13 @@ def test_a_model_that_does_not_follow_is_left_out(log: Log) -> None:
         "a round that was": replace(right, round=1),
         "a round that skips": replace(right, round=3),
         "another version": replace(right, version=3),
-        "another base": replace(right, base=digest_of(b"another")),
+        "another base": replace(right, base=compute_digest(b"another")),
         "an unknown study": replace(right, study="b"),
         "a tally of another model": replace(right, is_tally=True),
     }
-    assert [why for why, model in wrong.items() if log.studies.add(model)] == []
+    assert [why for why, model in wrong.items() if log.studies.apply_model(model)] == []
     assert log.studies.encode() == before
-    assert log.studies.add(right)
+    assert log.studies.apply_model(right)
 
 
 @pytest.mark.parametrize("rounds", [0, 2], ids=["first", "later"])
@@ -128,16 +128,16 @@ def test_a_model_of_a_deleted_study_is_left_out_even_if_another_one_has_its_name
     log.train("a", *[None] * rounds)
     late = log.next("a")
     log.steer("a", "delete")
-    assert not log.studies.add(late)
+    assert not log.studies.apply_model(late)
     assert log.ask("node0", StartStudy(replace(STUDY, name="a"), FIRST)) == ""
-    assert not log.studies.add(late)
+    assert not log.studies.apply_model(late)
 
 
 # --- the end of a study -----------------------------------------------------------------------------------------------
 
 
 def _kind(log: Log) -> RoundKind:
-    return log.studies.agenda(log.studies.by_name["a"]).kind
+    return log.studies.build_plan(log.studies.by_name["a"]).kind
 
 
 def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_finished() -> None:
@@ -149,11 +149,11 @@ def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_fin
     assert _kind(log) == "judge"
     log.train("a", 0.9)
     found = log.studies.by_name["a"]
-    assert (found.state, found.why) == ("finished", "it has trained 2 rounds")
+    assert (found.state, found.state_reason) == ("finished", "it has trained 2 rounds")
     assert [model.version for model in found.lineage.models] == [0, 1, 2], "a tally makes no model"
     assert found.lineage.best is not None
     assert (found.lineage.best[0].version, found.lineage.best[1].accuracy) == (2, 0.9)
-    assert list(log.studies.waiting()) == []
+    assert list(log.studies.queue()) == []
 
 
 @pytest.mark.parametrize(
@@ -178,13 +178,13 @@ def test_a_finished_model_is_judged_and_not_changed(
     found = log.studies.by_name["a"]
     log.ask("node2", SetApproval("a", found.digest, approves=False))
     log.train("a", None)
-    agenda = log.studies.agenda(found)
+    agenda = log.studies.build_plan(found)
     assert agenda.kind == "judge"
     assert agenda.refused == {"node2"}
     tally = replace(log.next("a", accuracy), members=3, **changes)
-    assert log.studies.add(tally)
-    assert (found.state, found.why) == ("finished", why)
-    assert (found.lineage.newest, len(found.lineage.models)) == (tally, 1)
+    assert log.studies.apply_model(tally)
+    assert (found.state, found.state_reason) == ("finished", why)
+    assert (found.lineage.last_entry, len(found.lineage.models)) == (tally, 1)
 
 
 def test_before_a_finished_model_is_judged_nobody_describes_anything() -> None:
@@ -204,7 +204,9 @@ def test_a_study_ends_when_it_has_not_improved_for_long() -> None:
     assert _kind(log) == "judge"
     log.train("a", 0.95)
     found = log.studies.by_name["a"]
-    assert found.why == "accuracy has not improved for 2 rounds", "also if the last model turns out to be the best"
+    assert found.state_reason == "accuracy has not improved for 2 rounds", (
+        "also if the last model turns out to be the best"
+    )
 
 
 def test_to_go_back_to_the_best_model_again_and_again_is_no_progress() -> None:
@@ -215,7 +217,7 @@ def test_to_go_back_to_the_best_model_again_and_again_is_no_progress() -> None:
         assert _kind(log) == "train"
         log.train("a", 0.8)
         best = log.studies.by_name["a"].lineage.models[1]
-        assert log.studies.add(replace(log.next("a", 0.1), digest=best.digest, rolled_back_to=1))
+        assert log.studies.apply_model(replace(log.next("a", 0.1), digest=best.digest, rolled_back_to=1))
     assert _kind(log) == "judge"
 
 
@@ -227,7 +229,7 @@ def test_a_study_of_a_table_sums_up_its_columns_first_and_then_trains_as_often_a
         kinds.append(_kind(log))
         log.train("a", None)
     assert kinds == ["train", "describe", "train", "train", "judge"], "the first makes no round of training: it commits"
-    assert log.studies.by_name["a"].why == "it has trained 2 rounds"
+    assert log.studies.by_name["a"].state_reason == "it has trained 2 rounds"
 
 
 def test_whoever_goes_back_to_a_model_that_knows_no_columns_sums_them_up_again() -> None:
@@ -236,7 +238,7 @@ def test_whoever_goes_back_to_a_model_that_knows_no_columns_sums_them_up_again()
     log.train("a", None, None, None)
     assert _kind(log) == "train"
     first = log.studies.by_name["a"].lineage.models[0]
-    assert log.studies.add(replace(log.next("a"), digest=first.digest, rolled_back_to=0))
+    assert log.studies.apply_model(replace(log.next("a"), digest=first.digest, rolled_back_to=0))
     assert _kind(log) == "describe"
 
 
@@ -245,14 +247,14 @@ def test_whoever_goes_back_to_a_model_that_knows_no_columns_sums_them_up_again()
 
 def test_why_a_node_takes_no_part(log: Log) -> None:
     studies, digest = log.studies, log.studies.by_name["a"].digest
-    assert studies.keeps_out("a", "node0") == ""
-    assert studies.keeps_out("a", "node1").startswith("this site has not approved the study a")
+    assert studies.exclusion_reason("a", "node0") == ""
+    assert studies.exclusion_reason("a", "node1").startswith("this site has not approved the study a")
     log.ask("node1", SetApproval("a", digest, approves=False))
-    assert studies.keeps_out("a", "node1") == "this site has refused the study a"
+    assert studies.exclusion_reason("a", "node1") == "this site has refused the study a"
     log.steer("a", "pause")
-    assert studies.keeps_out("a", "node0") == "the study a is paused"
+    assert studies.exclusion_reason("a", "node0") == "the study a is paused"
     log.steer("a", "delete")
-    assert studies.keeps_out("a", "node0") == "the study a was deleted"
+    assert studies.exclusion_reason("a", "node0") == "the study a was deleted"
 
 
 def test_the_models_of_each_study_are_kept_until_it_is_deleted(log: Log) -> None:
@@ -262,9 +264,11 @@ def test_the_models_of_each_study_are_kept_until_it_is_deleted(log: Log) -> None
     for _ in range(3):
         log.train("a", None)
         made += log.studies.by_name["a"].lineage.models[-1:]
-    assert log.studies.kept(rule) == {made[1].digest, made[2].digest, digest_of(b"b")}, "b has none but its first"
+    assert log.studies.retained_models(rule) == {made[1].digest, made[2].digest, compute_digest(b"b")}, (
+        "b has none but its first"
+    )
     log.steer("a", "delete")
-    assert log.studies.kept(rule) == {digest_of(b"b")}
+    assert log.studies.retained_models(rule) == {compute_digest(b"b")}
 
 
 def test_a_snapshot_holds_all_of_it(log: Log) -> None:

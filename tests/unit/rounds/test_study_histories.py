@@ -33,7 +33,7 @@ LATE = st.integers(0, 5)
 
 
 def _told(studies: Studies, entry: CommittedChange | GlobalModel) -> bool:
-    return studies.apply(entry) if isinstance(entry, CommittedChange) else studies.add(entry)
+    return studies.apply_change(entry) if isinstance(entry, CommittedChange) else studies.apply_model(entry)
 
 
 def _check(studies: Studies) -> None:

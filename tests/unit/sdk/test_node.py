@@ -14,7 +14,7 @@ import pytest
 import safetensors.numpy
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import StudiesSettings, Training
 from appliance.common.study import Study
@@ -22,7 +22,7 @@ from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
 from appliance.config.study_file import render_study
-from appliance.operator.views import JudgedView
+from appliance.operator.views import EvaluationView
 from appliance.protocol.requests import SetApproval, SetStudyState
 from appliance.trainer.approvals import Approvals
 from p2pfl_node import Node
@@ -49,8 +49,8 @@ def fake() -> FakeNode:
     """A node that trains one study, of loans, and has two models of it, the first one judged."""
     node = FakeNode()
     node.details = [details()]
-    node.entries = [entry(0, 0.5, study="loans"), entry(1, study="loans", digest=digest_of(MODEL))]
-    node.bytes = {digest_of(MODEL): MODEL}
+    node.entries = [entry(0, 0.5, study="loans"), entry(1, study="loans", digest=compute_digest(MODEL))]
+    node.bytes = {compute_digest(MODEL): MODEL}
     return node
 
 
@@ -73,7 +73,7 @@ async def test_a_study_is_started_from_a_file_or_from_a_dictionary(file: Path, f
     study = msgspec.structs.replace(LOANS, name="loans2", initial="first.safetensors")
     (tmp_path / "loans2.toml").write_text(render_study(study))
     assert await _do(file, fake, lambda node: node.start(tmp_path / "loans2.toml")) == "loans2"
-    assert fake.started == [(study, digest_of(MODEL))]
+    assert fake.started == [(study, compute_digest(MODEL))]
     Approvals(file.parent, "ask").require(study)
 
     # NumPy's numbers are what a loop over settings has.
@@ -154,7 +154,7 @@ async def test_tables_have_a_column_for_each_thing_and_plain_values(file: Path, 
 
     studies = await _do(file, fake, lambda node: node.studies())
     assert (studies[0]["newest"], studies[0]["best"], studies[0]["auroc"]) == (12, None, None)
-    _stands(fake, best=JudgedView(11, Metrics(0.9, 0.3, 800, auroc=0.95)))
+    _stands(fake, best=EvaluationView(11, Metrics(0.9, 0.3, 800, auroc=0.95)))
     [study] = await _do(file, fake, lambda node: node.studies())
     assert (study["study"], study["best"], study["auroc"], study["held_out"]) == ("loans", 11, 0.95, 800)
     assert study["text"] == "trains: round 13; not approved by node2"
@@ -218,13 +218,13 @@ async def test_a_node_may_restart_while_it_is_watched(
 
 
 async def test_weights_are_those_of_the_best_model_or_of_a_version(file: Path, fake: FakeNode) -> None:
-    _stands(fake, best=JudgedView(1, Metrics(0.9, 0.3, 800)))
+    _stands(fake, best=EvaluationView(1, Metrics(0.9, 0.3, 800)))
     for version in (None, 1):
         found = await _do(file, fake, lambda node, version=version: node.weights("loans", version))  # type: ignore[misc]
         assert {name: np.asarray(tensor).tolist() for name, tensor in found.items()} == {
             name: tensor.tolist() for name, tensor in WEIGHTS.items()
         }
-    fake.bytes[digest_of(MODEL)] = MODEL[:-1] + b"x"
+    fake.bytes[compute_digest(MODEL)] = MODEL[:-1] + b"x"
     with pytest.raises(OperatorError, match=r"what the node gave is not the model of version 1"):
         await _do(file, fake, lambda node: node.weights("loans"))
 

@@ -12,7 +12,7 @@ import msgspec
 from appliance.common.clock import Clock, system_clock
 from appliance.rounds.participant_state import TrainerStatus
 from appliance.site.client import SOCKET, Ending
-from appliance.site.server import site_api
+from appliance.site.server import serve_site_api
 from appliance.site.work import Assignment, IdlePolicy, WorkOrder, WorkResult
 from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
@@ -50,8 +50,8 @@ class Node:
         self._loop.close()
 
     async def _serve(self) -> None:
-        site = site_api(
-            self.models, self.updates, self.judgements, state=self._state, most_bytes=MOST_BYTES, clock=self._clock
+        site = serve_site_api(
+            self.models, self.updates, self.judgements, state=self._state, max_bytes=MOST_BYTES, clock=self._clock
         )
         async with site as desk:
             self._up.set_result(desk)
@@ -60,7 +60,7 @@ class Node:
     def assign(self, order: WorkOrder) -> Assignment:
         """Lay down work."""
         assignment = Assignment(order)
-        self._loop.call_soon_threadsafe(self.desk._lay, assignment)
+        self._loop.call_soon_threadsafe(self.desk._enqueue, assignment)
         return assignment
 
     def finished(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
@@ -69,16 +69,16 @@ class Node:
 
     def end(self, assignment: Assignment, how: Ending) -> None:
         """End work early."""
-        self._loop.call_soon_threadsafe(assignment.end, how)
+        self._loop.call_soon_threadsafe(assignment.cancel, how)
 
     def spare(self, **changes: object) -> None:
         """Say what the trainer may do for itself."""
-        self.desk.spare = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
+        self.desk.idle_policy = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
 
     def standing(self) -> TrainerStatus:
         """Return how it stands with the trainer."""
 
         async def ask() -> TrainerStatus:
-            return self.desk.standing()
+            return self.desk.status()
 
         return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(10)

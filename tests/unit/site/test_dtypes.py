@@ -12,13 +12,13 @@ from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.site.client import _encoded
-from appliance.site.dtypes import float32_of
+from appliance.site.client import _encode_weights
+from appliance.site.dtypes import to_float32
 
 
 def sent(value: Any) -> NDArray[np.float32]:
     """Return what the node reads of one tensor."""
-    found: NDArray[np.float32] = safetensors.numpy.load(_encoded({"w": value}))["w"]
+    found: NDArray[np.float32] = safetensors.numpy.load(_encode_weights({"w": value}))["w"]
     assert found.dtype == np.float32
     return found
 
@@ -85,7 +85,7 @@ def test_an_array_arrives_as_it_was_or_is_refused(array: NDArray[Any]) -> None:
 )
 def test_what_float32_can_not_hold_is_refused_by_name(value: Any, why: str) -> None:
     with pytest.raises(OperatorError, match=rf"the tensor kernel .*{why}"):
-        float32_of("kernel", value)
+        to_float32("kernel", value)
 
 
 @pytest.mark.parametrize(
@@ -108,5 +108,5 @@ def test_tensors_of_pytorch_arrive_too(value: torch.Tensor) -> None:
 
 def test_tied_weights_arrive_twice() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
-    found = safetensors.numpy.load(_encoded({"first": tied, "second": tied}))
+    found = safetensors.numpy.load(_encode_weights({"first": tied, "second": tied}))
     np.testing.assert_array_equal(found["first"], found["second"])

@@ -14,13 +14,13 @@ from numpy.typing import NDArray
 from torch import nn
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import RESERVED
+from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Monotonic, Round
 from appliance.common.study import Study
 from appliance.site import Site, client
 from appliance.site.client import RoundOverError, Work
-from appliance.site.work import Quality, WorkKind, WorkOrder
+from appliance.site.work import ValidationMetrics, WorkKind, WorkOrder
 from appliance.storage.models import PendingUpdate
 from tests.process.waiting import until
 from tests.unit.site.server import MOST_BYTES, Node
@@ -43,7 +43,7 @@ def site(node: Node) -> Iterator[Site]:
 
 def base_of(node: Node) -> Digest:
     """Let the node hold a model, with the state of a strategy in it."""
-    state = {f"{RESERVED}first/{name}": weights for name, weights in WEIGHTS.items()}
+    state = {f"{STATE_PREFIX}first/{name}": weights for name, weights in WEIGHTS.items()}
     return node.models.put(safetensors.numpy.save({**WEIGHTS, **state}))
 
 
@@ -64,20 +64,24 @@ def test_a_round_from_the_order_to_the_kept_update(node: Node, site: Site) -> No
     assert (work.task, work.classes) == ("three 1", 3)
     assert work.weights.keys() == WEIGHTS.keys(), "the strategy's state is nothing to train"
     assert work.progress(0.5) == ""
-    assert assignment.share == 0.5
+    assert assignment.fraction_done == 0.5
     counts = Counts.of_classes(np.eye(3, dtype=np.float32), np.arange(3), 3, 0.1)
     trained = {name: weights + 1 for name, weights in work.weights.items()}
     work.submit(trained, samples=600, counts=counts, epsilon=2.5)
     work.judged(0.9, 0.1)
     done = node.finished(assignment)
     assert done is not None
-    assert (done.samples, done.counts, assignment.quality) == (600, counts.encode(), Quality(0.9, 0.1))
+    assert (done.samples, done.counts, assignment.validation_metrics) == (
+        600,
+        counts.encode(),
+        ValidationMetrics(0.9, 0.1),
+    )
     assert done.epsilon == 2.5
-    node.updates.keep(PendingUpdate(bytes(16), "three", 7, base, done.samples, done.counts), done.digest)
+    node.updates.save(PendingUpdate(bytes(16), "three", 7, base, done.samples, done.counts), done.digest)
     kept = node.updates.get()
     assert isinstance(kept, PendingUpdate)
     assert safetensors.numpy.load(bytes(kept.weights))["bias"].tolist() == [1, 1, 1]
-    assert node.standing().missing is None
+    assert node.standing().absence is None
 
 
 def test_the_first_model_needs_no_samples_and_no_counts_and_says_what_it_is_of(node: Node, site: Site) -> None:
@@ -115,7 +119,7 @@ def test_a_script_that_trains_before_anything_is_to_be_trained_does_no_harm(node
     done = node.finished(assignment)
     assert done is not None
     assert (done.samples, done.counts) == (600, b"")
-    assert safetensors.numpy.load(node.updates.weights.need(done.digest, "the update")) == {}
+    assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update")) == {}
 
 
 def test_a_script_may_name_the_weights_with_which_a_study_begins(node: Node, site: Site) -> None:
@@ -124,7 +128,7 @@ def test_a_script_may_name_the_weights_with_which_a_study_begins(node: Node, sit
         work = thread.submit(next, site.work(first=WEIGHTS))
         done = node.finished(first)
         assert done is not None
-        assert node.updates.weights.need(done.digest, "the first model") == safetensors.numpy.save(WEIGHTS)
+        assert node.updates.weights.require(done.digest, "the first model") == safetensors.numpy.save(WEIGHTS)
         node.assign(order("train", 1, base_of(node)))
         assert work.result(10).kind == "train"
 
@@ -135,7 +139,7 @@ def test_a_state_dict_may_have_tied_weights_and_count_batches(node: Node, site: 
     node.assign(WorkOrder("first", 0, None, Study("three")))
     next_work(site).submit(network.state_dict())
     [digest] = node.updates.weights.digests()
-    node.models.put(node.updates.weights.need(digest, "the first model"))
+    node.models.put(node.updates.weights.require(digest, "the first model"))
     node.assign(order("train", 1, digest))
     work = next_work(site)
     network.load_state_dict(work.weights)
@@ -145,7 +149,7 @@ def test_a_state_dict_may_have_tied_weights_and_count_batches(node: Node, site: 
 def test_a_script_may_wait_for_one_study(node: Node, site: Site) -> None:
     with ThreadPoolExecutor(1) as thread, Site(node.socket) as other:
         work = thread.submit(next, site.work("four"))
-        until(lambda: node.desk._waiting == 1, "the script waits")
+        until(lambda: node.desk._pending_polls == 1, "the script waits")
         node.assign(order("train", 1, base_of(node)))
         assert next_work(other).study["name"] == "three"
         assert not work.done()
@@ -172,7 +176,7 @@ def test_what_does_not_fit_is_one_sentence_and_the_work_is_still_there(
     with pytest.raises(OperatorError) as refused:
         work.submit({**WEIGHTS, **change}, samples=samples)
     assert sentence in str(refused.value)
-    assert not assignment.is_over
+    assert not assignment.is_done
     assert not node.updates.weights.digests(), "nothing is left of it"
     work.submit(WEIGHTS, samples=10)
     assert node.finished(assignment) is not None
@@ -218,11 +222,11 @@ def test_a_failure_is_one_sentence_and_the_trainer_goes_on(node: Node, site: Sit
     with pytest.raises(OperatorError, match=r"^row 17 has no label$"):
         node.finished(assignment)
     site.fail("data.path: there is no such file")
-    assert (node.standing().missing, node.standing().reason) == ("task", "data.path: there is no such file")
+    assert (node.standing().absence, node.standing().reason) == ("task", "data.path: there is no such file")
     again = node.assign(order("train", 1, base_of(node)))
     next_work(site).submit(WEIGHTS, samples=1)
     assert node.finished(again) is not None
-    assert node.standing().missing is None
+    assert node.standing().absence is None
 
 
 def test_rows_that_may_tell_no_more_are_no_failure_of_the_task(node: Node, site: Site) -> None:
@@ -237,10 +241,10 @@ def test_a_trainer_that_was_started_again_gets_the_same_work_again(node: Node) -
     waits = subprocess.Popen(
         [sys.executable, "-c", f"from appliance.site import Site; next(Site({str(node.socket)!r}).work())"]
     )
-    until(lambda: node.desk._waiting == 1, "the trainer waits")
+    until(lambda: node.desk._pending_polls == 1, "the trainer waits")
     waits.kill()
     waits.wait()
-    until(lambda: node.desk._waiting == 0, "the node has noticed")
+    until(lambda: node.desk._pending_polls == 0, "the node has noticed")
     assignment = node.assign(order("train", 1, base_of(node)))
     with Site(node.socket) as dies:
         assert next_work(dies).round == 1
@@ -252,16 +256,16 @@ def test_a_trainer_that_was_started_again_gets_the_same_work_again(node: Node) -
 def test_without_a_trainer_the_node_says_so_after_a_while(tmp_path: Path) -> None:
     now = 100.0
     with Node(tmp_path, lambda: Monotonic(now)) as node, Site(node.socket) as site:
-        assert node.standing().missing is None, "it may be on its way"
+        assert node.standing().absence is None, "it may be on its way"
         now += 21
-        assert node.standing().missing == "trainer"
+        assert node.standing().absence == "trainer"
         node.assign(order("train", 1, base_of(node)))
         work = next_work(site)
         now += 299
-        assert node.standing().missing is None, "a mini-batch may take long"
+        assert node.standing().absence is None, "a mini-batch may take long"
         assert work.progress(0.1) == ""
         now += 301
-        assert node.standing().missing == "trainer"
+        assert node.standing().absence == "trainer"
 
 
 def test_a_client_waits_for_a_node_that_does_not_run_yet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,7 +290,7 @@ def test_a_waiting_trainer_goes_over_to_the_nodes_next_life(tmp_path: Path, monk
     with Site(tmp_path / "site" / "site.sock") as site, ThreadPoolExecutor(1) as thread:
         with Node(tmp_path) as node:
             work = thread.submit(next_work, site)
-            until(lambda: node.desk._waiting == 1, "the trainer waits")
+            until(lambda: node.desk._pending_polls == 1, "the trainer waits")
         with Node(tmp_path) as node:
             node.assign(order("first", 0))
             assert work.result(10).round == 0
@@ -309,4 +313,4 @@ def test_the_client_imports_neither_torch_nor_the_daemon() -> None:
 
 
 def test_the_names_that_a_strategy_uses_are_known_to_the_client() -> None:
-    assert client.STRATEGY_PREFIX == RESERVED
+    assert client.STRATEGY_PREFIX == STATE_PREFIX

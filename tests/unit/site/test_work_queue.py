@@ -12,9 +12,9 @@ async def test_nobody_waits_for_work_once_the_node_ends(tmp_path: Path) -> None:
     desk = WorkQueue(lambda: Monotonic(0.0), EvaluationStore(tmp_path / "judgements"))
 
     async def close() -> None:
-        assert desk._waiting == 1
+        assert desk._pending_polls == 1
         desk.close()
 
     async with asyncio.timeout(1.0):
-        order, _ = await asyncio.gather(desk.next(None, 60.0), close())
+        order, _ = await asyncio.gather(desk.next_order(None, 60.0), close())
     assert order is None

@@ -7,7 +7,7 @@ import pytest
 
 from appliance.common.errors import StateError
 from appliance.common.model_metadata import Gain, Metrics
-from appliance.storage.evaluations import MOST_STUDIES, EvaluationStore, LocalEvaluation
+from appliance.storage.evaluations import MAX_STUDIES, EvaluationStore, LocalEvaluation
 
 
 def judgement(digit: int) -> LocalEvaluation:
@@ -27,25 +27,25 @@ def test_the_newest_of_each_study_outlives_the_node(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     for study, digit in (("loans", 1), ("fraud", 2), ("loans", 3)):
         _add(judgements, study, digit)
-    judgements.keep()
+    judgements.save()
     for each in (judgements, EvaluationStore(tmp_path / "judgements")):
         assert tuple(_newest(each, name) for name in ("loans", "fraud", "cards")) == (judgement(3), judgement(2), None)
 
 
 def test_there_are_only_so_many(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
-    for number in range(MOST_STUDIES + 1):
+    for number in range(MAX_STUDIES + 1):
         _add(judgements, f"study-{number}", number)
         _add(judgements, "loans", number)
     assert judgements.get("study-1") is None
     assert _newest(judgements, "study-2") == judgement(2)
-    assert _newest(judgements, "loans") == judgement(MOST_STUDIES)
+    assert _newest(judgements, "loans") == judgement(MAX_STUDIES)
 
 
 def test_a_damaged_file_is_begun_anew(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     _add(judgements, "loans", 1)
-    judgements.keep()
+    judgements.save()
     (tmp_path / "judgements").write_bytes(b"p2pfl-node judgements 1\n" + bytes(40))
     assert EvaluationStore(tmp_path / "judgements").get("loans") is None
 
@@ -54,7 +54,7 @@ def test_it_counts_though_it_can_not_be_kept(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "gone" / "judgements")
     _add(judgements, "loans", 1)
     with pytest.raises(StateError):
-        judgements.keep()
+        judgements.save()
     assert _newest(judgements, "loans") == judgement(1)
 
 
@@ -68,10 +68,10 @@ def test_a_sites_answers_are_kept_for_each_version_and_the_newest_comparison(tmp
     judgements = EvaluationStore(tmp_path / "judgements")
     for digit in (1, 2, 3):
         _add(judgements, "loans", digit)
-    judgements.gained("loans", gain(2, 0.92))
-    judgements.gained("loans", gain(1, 0.91))
+    judgements.add_gain("loans", gain(2, 0.92))
+    judgements.add_gain("loans", gain(1, 0.91))
     _add(judgements, "loans", 4)
-    judgements.keep()
+    judgements.save()
     found = EvaluationStore(tmp_path / "judgements").get("loans")
     assert found is not None
     assert found.model == judgement(4).model

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError, StateError
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.study import Study
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.raft import membership
@@ -15,7 +15,7 @@ from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, Snapshot
 from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.storage.wal import ConsensusLog
-from appliance.trainer.approvals import FOLDER, Approvals
+from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from tests.unit.storage.failing_disk import FailingDisk, failing_disk
 
 LARGE = bytes(range(256)) * 400
@@ -31,7 +31,7 @@ def disk(tmp_path: Path) -> Iterator[FailingDisk]:
 
 def _log(folder: Path) -> tuple[HardState, list[Entry], Snapshot | None]:
     with ConsensusLog(folder) as log:
-        return log.hard_state, list(log.kept.entries), log.kept.snapshot
+        return log.hard_state, list(log.recovered.entries), log.recovered.snapshot
 
 
 def test_a_log_has_on_the_disk_what_it_says_after_a_failure(disk: FailingDisk) -> None:
@@ -53,16 +53,16 @@ def _save_vote(folder: Path) -> None:
 
 
 def _save_snapshot(folder: Path) -> None:
-    snapshot = Snapshot(4, 2, membership.of("ab"), {"a": 1}, "a", {}, LARGE)
+    snapshot = Snapshot(4, 2, membership.make_membership("ab"), {"a": 1}, "a", {}, LARGE)
     with ConsensusLog(folder) as log:
-        log.save(HardState(2, None, commit=4), Compaction(snapshot, snapshot.mark, ()), None, [])
+        log.save(HardState(2, None, commit=4), Compaction(snapshot, snapshot.point, ()), None, [])
 
 
 def _keep_update(folder: Path) -> None:
     store = UpdateStore(folder)
-    with store.weights.arriving() as arriving:
+    with store.weights.open_incoming() as arriving:
         arriving.write(LARGE)
-        store.keep(PendingUpdate(bytes(16), "digits", 7, digest_of(b"base"), 12_000, b""), arriving.keep())
+        store.save(PendingUpdate(bytes(16), "digits", 7, compute_digest(b"base"), 12_000, b""), arriving.commit())
 
 
 @pytest.mark.parametrize(
@@ -70,19 +70,19 @@ def _keep_update(folder: Path) -> None:
     [
         (_save_vote, lambda folder: _log(folder)[0].voted_for),
         (_save_snapshot, lambda folder: _log(folder)[2]),
-        (lambda folder: ModelStore(folder).put(LARGE), lambda folder: ModelStore(folder).get(digest_of(LARGE))),
+        (lambda folder: ModelStore(folder).put(LARGE), lambda folder: ModelStore(folder).get(compute_digest(LARGE))),
         (_keep_update, lambda folder: UpdateStore(folder).get()),
         (
             lambda folder: ResidualStore(folder).put_next(Residual(bytes(16), "digits", bytes(32), memoryview(LARGE))),
             lambda folder: ResidualStore(folder)._next.read_bytes(),
         ),
         (
-            lambda folder: ShareStore(folder).keep(CohortSecrets(bytes(32), 5, bytes(32), (bytes(98),))),
-            lambda folder: ShareStore(folder).claim(5, bytes(32), ""),
+            lambda folder: ShareStore(folder).save(CohortSecrets(bytes(32), 5, bytes(32), (bytes(98),))),
+            lambda folder: ShareStore(folder).release_for_unmasking(5, bytes(32), ""),
         ),
         (
             lambda folder: Approvals(folder, "ask").add(STUDY, "alice"),
-            lambda folder: [path.read_bytes() for path in (folder / FOLDER).iterdir()],
+            lambda folder: [path.read_bytes() for path in (folder / APPROVALS_DIR).iterdir()],
         ),
     ],
     ids=["vote", "snapshot", "model", "kept update", "residual", "locks", "approval"],

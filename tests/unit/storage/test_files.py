@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import StateError
-from appliance.storage.files import fsync_folder, remove_durably, replace_durably, write_atomically
+from appliance.storage.files import fsync_directory, remove_durably, replace_durably, write_atomically
 from appliance.storage.wal import ConsensusLog
 
 
@@ -59,7 +59,7 @@ def test_missing_folder_is_one_plain_sentence(tmp_path: Path) -> None:
     with pytest.raises(StateError, match="there is no such file or folder"):
         write_atomically(tmp_path / "nowhere" / "state", b"")
     with pytest.raises(StateError, match="there is no such file or folder"):
-        fsync_folder(tmp_path / "nowhere")
+        fsync_directory(tmp_path / "nowhere")
 
 
 def test_removes_and_does_not_mind_a_missing_file(tmp_path: Path) -> None:
@@ -126,8 +126,8 @@ def test_a_new_log_is_durable_with_its_name(tmp_path: Path, monkeypatch: pytest.
 
 def test_what_is_there_may_be_kept(tmp_path: Path) -> None:
     path = tmp_path / "export"
-    write_atomically(path, b"first", may_replace=False)
+    write_atomically(path, b"first", overwrite=False)
     with pytest.raises(StateError, match=r"export: it is there already, and stays as it is"):
-        write_atomically(path, b"second", may_replace=False)
+        write_atomically(path, b"second", overwrite=False)
     assert path.read_bytes() == b"first"
     assert [entry.name for entry in tmp_path.iterdir()] == ["export"]

@@ -7,26 +7,26 @@ import msgspec
 import pytest
 
 from appliance.common.errors import StateError
-from appliance.common.ids import digest_of
-from appliance.storage.checksummed import Absent, write_checked
+from appliance.common.ids import compute_digest
+from appliance.storage.checksummed import Absent, write_checksummed
 from appliance.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 
 UPDATE = PendingUpdate(
-    b"i" * 16, "digits", 7, digest_of(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)
+    b"i" * 16, "digits", 7, compute_digest(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)
 )
 
 
 def keep(store: UpdateStore, update: PendingUpdate) -> None:
     """Let an update's weights arrive, and keep it."""
-    with store.weights.arriving() as arriving:
+    with store.weights.open_incoming() as arriving:
         arriving.write(bytes(update.weights))
-        store.keep(update, arriving.keep())
+        store.save(update, arriving.commit())
 
 
 def test_a_model_comes_back_by_its_digest_after_a_restart(tmp_path: Path) -> None:
     digest = ModelStore(tmp_path / "a" / "models").put(b"model")
     store = ModelStore(tmp_path / "a" / "models")
-    assert digest == digest_of(b"model")
+    assert digest == compute_digest(b"model")
     assert store.has(digest)
     assert store.get(digest) == b"model"
     assert store.digests() == {digest}
@@ -67,19 +67,19 @@ def test_a_damaged_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None
 
 def test_a_model_that_never_was_is_absent_and_not_damaged(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
-    absent = store.get(digest_of(b"other"))
+    absent = store.get(compute_digest(b"other"))
     assert isinstance(absent, Absent)
     assert not absent.damaged
-    assert not store.has(digest_of(b"other"))
+    assert not store.has(compute_digest(b"other"))
 
 
 def test_remove_takes_what_is_named_and_nothing_else(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     digests = [store.put(bytes([number])) for number in range(4)]
     (tmp_path / "notes.txt").write_text("mine")
-    store.doom({digests[1], digest_of(b"never seen")})
+    store.mark_for_deletion({digests[1], compute_digest(b"never seen")})
     assert store.has(digests[1])
-    store.sweep()
+    store.delete_marked()
     assert store.digests() == {digests[0], *digests[2:]}
     assert (tmp_path / "notes.txt").exists()
 
@@ -121,8 +121,8 @@ def test_no_update_is_kept_before_the_first_and_after_a_drop(tmp_path: Path) -> 
     store = UpdateStore(tmp_path)
     assert store.get() == Absent("no update is kept")
     keep(store, UPDATE)
-    store.drop()
-    store.drop()
+    store.clear()
+    store.clear()
     assert store.get() == Absent("no update is kept")
     assert list(tmp_path.iterdir()) == []
 
@@ -167,20 +167,20 @@ def test_an_update_of_another_version_stays_with_its_weights(tmp_path: Path) -> 
     """Whoever installs that version again can give both their names back: a finished training is not lost."""
     store = UpdateStore(tmp_path)
     keep(store, UPDATE)
-    write_checked(tmp_path / "update", b"p2pfl-node kept update 3\n", b"what nobody here knows")
+    write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"what nobody here knows")
     assert isinstance(store.get(), Absent)
     keep(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
-    store.drop()
+    store.clear()
     weights = UPDATE.weights
     assert {path.name for path in tmp_path.iterdir()} == {
         "update.unreadable",
-        f"{digest_of(weights).removeprefix('sha256:')}.safetensors.unreadable",
+        f"{compute_digest(weights).removeprefix('sha256:')}.safetensors.unreadable",
     }
 
 
 def test_weights_that_half_arrived_leave_nothing(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    with store.weights.arriving() as arriving:
+    with store.weights.open_incoming() as arriving:
         arriving.write(b"half")
         assert bytes(arriving.content()) == b"half"
     assert list(tmp_path.iterdir()) == []
@@ -200,11 +200,11 @@ def test_a_model_that_is_put_again_before_the_sweep_stays(tmp_path: Path) -> Non
     """It was too old to keep, and then a rollback's: its holder said that it is durable (invariant 3)."""
     store = ModelStore(tmp_path / "models")
     old, older = store.put(b"old"), store.put(b"older")
-    store.doom({old, older})
+    store.mark_for_deletion({old, older})
     store.put(b"old")
-    store.sweep()
+    store.delete_marked()
     assert store.digests() == {old}
-    store.sweep()
+    store.delete_marked()
     assert store.digests() == {old}
 
 
@@ -216,12 +216,12 @@ def test_a_residual_holds_once_its_update_counted_and_not_before(tmp_path: Path)
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
     assert ResidualStore(tmp_path).get() == NOTHING
-    assert store.settle(LOST.update_id, LOST.key_id) is None
+    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
     assert ResidualStore(tmp_path).get() == LOST
-    assert store.settle(LOST.update_id, LOST.key_id) is None
-    assert store.settle(LOST.update_id, b"") is None
+    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
+    assert store.resolve_next(LOST.update_id, b"") is None
     assert store.get() == LOST, "settling again changes nothing"
-    store.drop()
+    store.clear()
     assert store.get() == NOTHING
     assert list(tmp_path.iterdir()) == []
 
@@ -234,19 +234,19 @@ def test_the_residual_of_an_update_that_did_not_count_is_given_up(
 ) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
-    store.settle(LOST.update_id, LOST.key_id)
+    store.resolve_next(LOST.update_id, LOST.key_id)
     store.put_next(msgspec.structs.replace(LOST, weights=b"next"))
-    assert store.settle(update_id, key_id) is None
-    assert store.settle(LOST.update_id, LOST.key_id) is None
+    assert store.resolve_next(update_id, key_id) is None
+    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
     assert store.get() == LOST
 
 
 def test_a_residual_of_another_version_stays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ResidualStore(tmp_path)
-    write_checked(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"what nobody here knows")
+    write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"what nobody here knows")
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
-    assert store.settle(LOST.update_id, LOST.key_id) is None
+    assert store.resolve_next(LOST.update_id, LOST.key_id) is None
     assert {path.name for path in tmp_path.iterdir()} == {"residual", "residual.next.unreadable"}
     assert "it is kept as residual.next.unreadable" in caplog.text
 
@@ -259,7 +259,7 @@ def test_one_changed_byte_anywhere_refuses_the_residual_and_sets_it_aside(tmp_pa
     content[place] ^= 1
     (tmp_path / "residual.next").write_bytes(content)
     (tmp_path / "residual").write_bytes(content)
-    for absent in (store.get(), store.settle(LOST.update_id, LOST.key_id)):
+    for absent in (store.get(), store.resolve_next(LOST.update_id, LOST.key_id)):
         assert absent is not None
         assert isinstance(absent, Absent)
         assert absent.damaged

@@ -8,11 +8,11 @@ import pytest
 
 from appliance.common.errors import DiskFullError, StateError
 from appliance.storage import temp_files
-from appliance.storage.temp_files import Spooled, SpoolFile
+from appliance.storage.temp_files import SpooledBuffer, SpoolFile
 
 
 def test_what_is_spooled_is_read_in_parts_and_has_no_name(tmp_path: Path) -> None:
-    spooled = Spooled(tmp_path, b"0123456789")
+    spooled = SpooledBuffer(tmp_path, b"0123456789")
     assert (spooled.size, spooled.read(0, 10), spooled.read(3, 5), spooled.read(4, 4)) == (
         10,
         b"0123456789",
@@ -28,7 +28,7 @@ def test_what_is_spooled_is_read_in_parts_and_has_no_name(tmp_path: Path) -> Non
 
 def test_its_space_is_free_again_when_nobody_has_it_any_more(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    spooled = Spooled(tmp_path, b"content")
+    spooled = SpooledBuffer(tmp_path, b"content")
     assert len(os.listdir("/proc/self/fd")) == before + 1
     del spooled
     assert len(os.listdir("/proc/self/fd")) == before
@@ -50,7 +50,7 @@ def test_what_came_in_parts_is_there_as_long_as_anybody_has_a_view_of_it(tmp_pat
 
 
 def test_what_the_file_lost_is_told(tmp_path: Path) -> None:
-    spooled = Spooled(tmp_path, b"content")
+    spooled = SpooledBuffer(tmp_path, b"content")
     with pytest.raises(StateError, match="ends before its content does"):
         spooled.read(0, 8)
 
@@ -60,7 +60,7 @@ def test_a_full_disk_and_a_missing_folder_are_told_and_keep_nothing_open(
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(StateError, match="there is no such file or folder"):
-        Spooled(tmp_path / "none", b"content")
+        SpooledBuffer(tmp_path / "none", b"content")
 
     def full(handle: int, content: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -68,7 +68,7 @@ def test_a_full_disk_and_a_missing_folder_are_told_and_keep_nothing_open(
     file = SpoolFile(tmp_path)
     monkeypatch.setattr(temp_files, "write_fully", full)
     with pytest.raises(DiskFullError, match="the disk is full"):
-        Spooled(tmp_path, b"content")
+        SpooledBuffer(tmp_path, b"content")
     with pytest.raises(DiskFullError, match="the disk is full"):
         file.write(b"content")
     del file

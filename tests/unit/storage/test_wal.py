@@ -11,7 +11,7 @@ import pytest
 from appliance.common.errors import StateError
 from appliance.raft import membership
 from appliance.raft.hard_state import HardState
-from appliance.raft.hash_chain import unchained
+from appliance.raft.hash_chain import unchained_point
 from appliance.raft.messages import Entry
 from appliance.raft.snapshot import Compaction, Snapshot
 from appliance.storage import wal
@@ -32,7 +32,7 @@ def fill(folder: Path) -> None:
 
 def content(folder: Path) -> tuple[HardState, list[Entry]]:
     with ConsensusLog(folder) as log:
-        return log.hard_state, list(log.kept.entries)
+        return log.hard_state, list(log.recovered.entries)
 
 
 def test_a_new_folder_is_empty(tmp_path: Path) -> None:
@@ -55,8 +55,8 @@ def test_a_vote_given_later_in_a_term_comes_back(tmp_path: Path) -> None:
 
 def test_a_header_without_its_rest_is_no_frame() -> None:
     """A block of the file that has not arrived is zeros: a length of 0, and the CRC-32 of nothing."""
-    assert wal.parse(wal.frame(b"")[:4] + bytes(8), 0) == (None, 0)
-    assert wal.parse(wal.frame(b""), 0) == (b"", 12)
+    assert wal.decode_frame(wal.encode_frame(b"")[:4] + bytes(8), 0) == (None, 0)
+    assert wal.decode_frame(wal.encode_frame(b""), 0) == (b"", 12)
 
 
 def test_every_cut_of_the_last_write_is_recovered(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_frames_of_another_version_are_never_cut_off(tmp_path: Path) -> None:
     for name in ("log", "vote"):
         path = tmp_path / name
         whole = path.read_bytes()
-        newer = whole + wal.frame(b"of tomorrow") if name == "log" else whole
+        newer = whole + wal.encode_frame(b"of tomorrow") if name == "log" else whole
         place = newer.rindex(b"P2L1")
         path.write_bytes(newer[:place] + b"P2L2" + newer[place + 4 :])
         files = {each: each.read_bytes() for each in tmp_path.iterdir()}
@@ -203,15 +203,15 @@ def test_vote_and_term_are_durable_before_what_is_of_that_term(tmp_path: Path, m
 
 
 def compaction(index: int, term: int, start: int, *entries: Entry) -> Compaction:
-    snapshot = Snapshot(index, term, membership.of("ab"), {"a": 1}, "a", {}, b"state")
-    return Compaction(snapshot, unchained((term, start)), entries)
+    snapshot = Snapshot(index, term, membership.make_membership("ab"), {"a": 1}, "a", {}, b"state")
+    return Compaction(snapshot, unchained_point((term, start)), entries)
 
 
 def kept(folder: Path) -> tuple[int, int, list[Entry]]:
     """Return what the snapshot covers (0: nothing), where the log begins, and its entries."""
     with ConsensusLog(folder) as log:
-        snapshot = log.kept.snapshot
-        return 0 if snapshot is None else snapshot.index, log.kept.start.index, list(log.kept.entries)
+        snapshot = log.recovered.snapshot
+        return 0 if snapshot is None else snapshot.index, log.recovered.start.index, list(log.recovered.entries)
 
 
 def test_a_log_that_begins_anew_comes_back_with_its_snapshot(tmp_path: Path) -> None:
@@ -258,7 +258,7 @@ def test_a_snapshot_that_the_log_does_not_reach_replaces_it_for_good(tmp_path: P
     for name in ("snapshot", "vote"):
         (tmp_path / name).write_bytes((tmp_path / "other" / name).read_bytes())
     with ConsensusLog(tmp_path) as log:
-        assert (log.kept.start.index, log.kept.entries, log.hard_state.commit) == (9, (), 9)
+        assert (log.recovered.start.index, log.recovered.entries, log.hard_state.commit) == (9, (), 9)
         log.save(None, None, None, [entry(10, 3)])
     assert kept(tmp_path) == (9, 9, [entry(10, 3)])
 
@@ -301,7 +301,7 @@ _IN_BOTH = membership.Membership({"a": "place"}, {"a": "place"})
 )
 def test_what_no_node_writes_is_refused_for_all_its_sound_checksums(tmp_path: Path, records: list[object]) -> None:
     fill(tmp_path)
-    (tmp_path / "log").write_bytes(wal.frame(msgspec.msgpack.encode(records)))
+    (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
         with pytest.raises(StateError, match=r"log is damaged at byte 0; .* remove this node from the cluster"):
             ConsensusLog(tmp_path)
@@ -324,7 +324,7 @@ def test_a_whole_last_record_that_cannot_be_read_is_kept_and_stops_the_start(tmp
     path = tmp_path / "log"
     before = path.stat().st_size
     with path.open("ab") as file:
-        file.write(wal.frame(msgspec.msgpack.encode([record])))
+        file.write(wal.encode_frame(msgspec.msgpack.encode([record])))
     files = {each: each.read_bytes() for each in tmp_path.iterdir()}
     with pytest.raises(StateError, match=rf"can't read the record at byte {before} of .*: if a newer version .* ran"):
         ConsensusLog(tmp_path)
@@ -334,7 +334,7 @@ def test_a_whole_last_record_that_cannot_be_read_is_kept_and_stops_the_start(tmp
 @pytest.mark.parametrize("name", ["vote", "voters", "snapshot"])
 def test_a_whole_file_that_cannot_be_read_stops_the_start(tmp_path: Path, name: str) -> None:
     fill(tmp_path)
-    (tmp_path / name).write_bytes(wal.frame(msgspec.msgpack.encode(["a form of tomorrow"])))
+    (tmp_path / name).write_bytes(wal.encode_frame(msgspec.msgpack.encode(["a form of tomorrow"])))
     with pytest.raises(StateError, match=rf"can't read the record at byte 0 of .*{name}: if a newer version"):
         ConsensusLog(tmp_path)
 
@@ -356,7 +356,7 @@ def test_a_snapshot_that_contradicts_what_is_committed_is_refused(
     with ConsensusLog(tmp_path / "other") as log:
         log.save(HardState(2), compaction(index, term, index), None, [])
     (tmp_path / "snapshot").write_bytes((tmp_path / "other" / "snapshot").read_bytes())
-    (tmp_path / "log").write_bytes(wal.frame(msgspec.msgpack.encode(records)))
+    (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
         with pytest.raises(StateError, match=rf"ends with entry {index} of term {term}, contradicts .*; don't restore"):
             ConsensusLog(tmp_path)

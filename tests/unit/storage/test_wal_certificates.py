@@ -17,32 +17,32 @@ from appliance.common.settings import Consensus
 from appliance.raft import membership
 from appliance.raft.core import Raft
 from appliance.raft.hard_state import HardState, VoterHistory
-from appliance.raft.hash_chain import BEGINNING, following, is_unchained, unchained
+from appliance.raft.hash_chain import GENESIS, is_unchained, next_point, unchained_point
 from appliance.raft.membership import encode_membership
 from appliance.raft.messages import CertifiedConfigChange, Entry, LogPoint, QuorumCertificate, Vote
-from appliance.raft.quorum_certificates import content_of
+from appliance.raft.quorum_certificates import encode_vote
 from appliance.raft.snapshot import Compaction, Snapshot, encode_snapshot
 from appliance.storage import wal
 from appliance.storage.wal import ConsensusLog
 from tests.releases.stored import NODES, unpack
 from tests.simulation.raft.keys import VirtualKeys
 
-VOTERS = membership.of("abc")
-WIDER = VOTERS.with_learner("d", "d").promoted("d")
+VOTERS = membership.make_membership("abc")
+WIDER = VOTERS.with_learner("d", "d").with_promoted("d")
 ENTRIES = (Entry(1, 1, "leads", b"a"), Entry(2, 1, "data", b"two"), Entry(3, 1, "data", b"three"))
-MARKS = tuple(accumulate(ENTRIES, following, initial=BEGINNING))
+MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 NEXT = Entry(3, 2, "leads", b"b")
 """Of a later leader, in the place of an entry that was proven and not committed."""
 
 
 def signed(claim: Vote) -> QuorumCertificate:
     """Return a claim with the signatures of a and b."""
-    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(content_of(claim)) for name in "ab"})
+    return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "ab"})
 
 
 CHANGED = Entry(5, 2, "members", encode_membership(WIDER))
 BEFORE = LogPoint(2, 4, bytes(32))
-FORMER = HardState(1, "a", signed(Vote("trial", VOTERS.key, BEGINNING, 1, "a")), roll=VoterHistory(VOTERS))
+FORMER = HardState(1, "a", signed(Vote("trial", VOTERS.key, GENESIS, 1, "a")), roll=VoterHistory(VOTERS))
 STATE = HardState(
     term=2,
     voted_for="b",
@@ -52,7 +52,7 @@ STATE = HardState(
     entries=ENTRIES[2:],
     roll=VoterHistory(
         VOTERS,
-        (CertifiedConfigChange(BEFORE, CHANGED, (), signed(Vote("sure", VOTERS.key, following(BEFORE, CHANGED)))),),
+        (CertifiedConfigChange(BEFORE, CHANGED, (), signed(Vote("sure", VOTERS.key, next_point(BEFORE, CHANGED)))),),
     ),
     signed={"a": (1, 2), "b": (1, 2)},
 )
@@ -72,12 +72,12 @@ def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
             bootstrap=VOTERS,
             settings=Consensus(),
             hard_state=log.hard_state,
-            kept=log.kept,
+            persisted=log.recovered,
             random=random.Random(1),
             now=Monotonic(0.0),
             keys=VirtualKeys("a"),
         )
-        return log.hard_state, log.kept.start, list(log.kept.entries)
+        return log.hard_state, log.recovered.start, list(log.recovered.entries)
 
 
 def test_all_of_it_comes_back(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_all_of_it_comes_back(tmp_path: Path) -> None:
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
         log.save(None, None, None, [Entry(4, 2, "data", b"four")])
-    expected = STATE, BEGINNING, [*ENTRIES[:2], NEXT, Entry(4, 2, "data", b"four")]
+    expected = STATE, GENESIS, [*ENTRIES[:2], NEXT, Entry(4, 2, "data", b"four")]
     assert opened(tmp_path) == expected
     assert opened(tmp_path) == expected
 
@@ -114,9 +114,9 @@ def test_a_proof_outlives_the_log_that_a_snapshot_replaces(tmp_path: Path) -> No
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
     later = Snapshot(9, 2, WIDER, {}, None, {}, b"state", bytes(32))
-    (tmp_path / "snapshot").write_bytes(wal.frame(encode_snapshot(later)))
+    (tmp_path / "snapshot").write_bytes(wal.encode_frame(encode_snapshot(later)))
     for _ in range(2):
-        assert opened(tmp_path) == (replace(STATE, commit=9), later.mark, [])
+        assert opened(tmp_path) == (replace(STATE, commit=9), later.point, [])
 
 
 def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_pat
     promised = HardState(STATE.term, STATE.voted_for, STATE.risen, roll=STATE.roll)
     for length in range(before, len(whole), 5):
         path.write_bytes(whole[:length])
-        assert opened(tmp_path) == (promised, BEGINNING, [*ENTRIES])
+        assert opened(tmp_path) == (promised, GENESIS, [*ENTRIES])
     path.write_bytes(whole)
     assert opened(tmp_path)[0] == STATE
 
@@ -163,7 +163,7 @@ def test_a_crash_leaves_what_was_promised_first(
             log.save(STATE, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
         monkeypatch.undo()
     assert targets == ["vote", "voters", "snapshot", "log"][:failing]
-    assert opened(tmp_path) == (left, BEGINNING, [*ENTRIES])
+    assert opened(tmp_path) == (left, GENESIS, [*ENTRIES])
 
 
 def test_damaged_voters_are_refused(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_a_proven_mark_whose_entries_do_not_follow_is_refused(tmp_path: Path) ->
     far = Entry(9, 1, "data", b"")
     proof = signed(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
     with (tmp_path / "log").open("ab") as file:
-        file.write(wal.frame(msgspec.msgpack.encode([("proven", proof, [far])])))
+        file.write(wal.encode_frame(msgspec.msgpack.encode([("proven", proof, [far])])))
     with pytest.raises(StateError, match="log is damaged"):
         ConsensusLog(tmp_path)
 
@@ -211,11 +211,11 @@ def test_a_log_of_version_0_1_opens_and_goes_on(stored: Path, tmp_path: Path, cl
     shutil.copytree(stored / cluster / node / "state/consensus", tmp_path, dirs_exist_ok=True)
     state, start, entries = opened(tmp_path)
     assert state == HardState(state.term, state.voted_for, commit=state.commit)
-    assert (start, entries[-1].index) == (unchained((1, 2048)), 2048 + len(entries))
+    assert (start, entries[-1].index) == (unchained_point((1, 2048)), 2048 + len(entries))
     assert state.commit > 4400
-    last = unchained((entries[-1].term, entries[-1].index))
+    last = unchained_point((entries[-1].term, entries[-1].index))
     first = Entry(last.index + 1, state.term + 1, "leads", b"node0")
-    mark = following(last, first)
+    mark = next_point(last, first)
     assert not is_unchained(mark)
     proof = signed(Vote("sure", VOTERS.key, mark))
     later = replace(STATE, term=first.term, commit=mark.index, proof=proof, entries=())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.systemd.notify import LONGEST, Notifier
+from appliance.systemd.notify import MAX_STATUS_CHARS, Notifier
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def _close(notifier: Notifier) -> None:
 def test_systemd_is_told_of_each_state(systemd: socket.socket) -> None:
     notifier = Notifier()
     notifier.ready()
-    notifier.alive()
+    notifier.ping_watchdog()
     notifier.stopping()
     assert _heard(systemd) == ["READY=1", "WATCHDOG=1", "STOPPING=1"]
     _close(notifier)
@@ -59,7 +59,7 @@ def test_a_status_is_sent_when_it_changed(systemd: socket.socket) -> None:
         ("the disk of /data/Łódź is full", "the disk of /data/Łódź is full"),
         ("it says\nSTOPPING=1\x1b[2J", r"it says\nSTOPPING=1\x1b[2J"),
         ("a name in Latin-1: \udce9", r"a name in Latin-1: \udce9"),
-        ("日" * 5000, "日" * (LONGEST - len("STATUS="))),
+        ("日" * 5000, "日" * (MAX_STATUS_CHARS - len("STATUS="))),
     ],
 )
 def test_whatever_a_status_quotes_is_shown(systemd: socket.socket, line: str, heard: str) -> None:
@@ -74,7 +74,7 @@ def test_a_status_that_systemd_did_not_take_is_sent_again(systemd: socket.socket
     notifier = Notifier()
     notifier.ready()
     for _ in range(1000):
-        notifier.alive()
+        notifier.ping_watchdog()
     notifier.status("leader")
     assert "STATUS=leader" not in _heard(systemd)
     notifier.status("leader")
@@ -97,7 +97,7 @@ def test_without_systemd_nothing_is_sent_and_nothing_fails(monkeypatch: pytest.M
     notifier = Notifier()
     notifier.ready()
     notifier.status("follower")
-    notifier.alive()
+    notifier.ping_watchdog()
     notifier.stopping()
 
 
@@ -105,6 +105,6 @@ def test_nobody_waits_for_a_systemd_that_does_not_read(systemd: socket.socket) -
     notifier = Notifier()
     notifier.ready()
     for _ in range(1000):
-        notifier.alive()
+        notifier.ping_watchdog()
     assert _heard(systemd)[0] == "READY=1"
     _close(notifier)

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.factory import strategy_for
+from appliance.aggregation.factory import create_strategy
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import Arrays, parse, parse_model, serialise, serialise_model
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize, serialize_model
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
@@ -222,7 +222,7 @@ def test_the_statistics_of_batchnorm_are_averaged() -> None:
     layout = Trainer(SETTINGS, Brought(normalised)).layout
     mean = FedAvg(layout)
     for update, samples in zip(sites, (41, 123), strict=True):
-        mean.add(in_memory(parse_update(serialise(update, layout), layout)), samples)
+        mean.add(flatten_arrays(parse_update(serialize(update, layout), layout)), samples)
     for name in ("1.running_mean", "1.running_var"):
         assert np.allclose(mean.result()[name], sites[0][name] / 4 + sites[1][name] * 3 / 4)
 
@@ -236,10 +236,10 @@ def test_a_server_optimizer_takes_no_steps_with_statistics(name: Any) -> None:
         result = trainer.train(model, round=round_, stop=GO)
         assert result is not None
         update = parse_update(result.weights, trainer.layout)
-        strategy = strategy_for(Aggregation(name), trainer.layout, partial(parse_model, model, trainer.layout))
-        strategy.add(in_memory(update), 1)
+        strategy = create_strategy(Aggregation(name), trainer.layout, partial(parse_model, model, trainer.layout))
+        strategy.add(flatten_arrays(update), 1)
         arrays = strategy.result()
-        model = serialise_model(arrays, trainer.layout)
+        model = serialize_model(arrays, trainer.layout)
         assert all(np.array_equal(arrays[each], update[each]) for each in ("1.running_mean", "1.running_var"))
         assert trainer.evaluate(model).samples == 200
 
@@ -248,9 +248,9 @@ def test_a_variance_that_rounding_brought_below_0_is_0() -> None:
     trainer = Trainer(SETTINGS, Brought(normalised))
     arrays = {name: array.copy() for name, array in parse(trainer.initial_model(), trainer.layout).items()}
     arrays["1.running_var"][:] = 0.0
-    expected = trainer.evaluate(serialise(arrays, trainer.layout))
+    expected = trainer.evaluate(serialize(arrays, trainer.layout))
     arrays["1.running_var"][3] = -0.1
-    assert trainer.evaluate(serialise(arrays, trainer.layout)) == expected
+    assert trainer.evaluate(serialize(arrays, trainer.layout)) == expected
 
 
 def test_a_single_row_that_is_left_over_is_no_batch_of_its_own() -> None:
@@ -262,9 +262,9 @@ def test_check_tries_the_last_batch_too() -> None:
     task = Brought(normalised, rows(count=SETTINGS.batch_size + 3), parts=2)
     trainer = Trainer(SETTINGS, task)
     with pytest.raises(ValueError, match="more than 1 value per channel"):
-        trainer.trial(trainer.initial_model())
+        trainer.dry_run(trainer.initial_model())
     whole = Trainer(SETTINGS, Brought(normalised, rows(count=SETTINGS.batch_size + 4), parts=2))
-    assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.trial(whole.initial_model())
+    assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.dry_run(whole.initial_model())
 
 
 def dropping() -> nn.Module:
@@ -360,18 +360,18 @@ class OwnLoop(Brought):
 def test_a_loop_of_ones_own_tells_the_node_how_far_it_is_and_ends_when_it_is_told(tmp_path: Path) -> None:
     trainer = Trainer(SETTINGS, OwnLoop(Tied))
     base = trainer.initial_model()
-    session = Session(trainer, 9.0, tmp_path, system_clock, tell_every_s=0.0)
+    session = Session(trainer, 9.0, tmp_path, system_clock, report_interval_s=0.0)
     order, told = WorkOrder("train", 1, "", Study("own", training=SETTINGS)), list[float]()
 
     def tell(share: float, _: str, until: float = 2.0) -> Ending:
         told.append(share)
         return "pause" if share >= until else ""
 
-    result = session.do(order, lambda: base, tell)
+    result = session.execute(order, lambda: base, tell)
     assert result is not None
     assert trainer.evaluate(result.weights).loss < trainer.evaluate(base).loss
     assert told[-4:] == [0.25, 0.5, 0.75, 1.0]
-    assert session.do(order, lambda: base, partial(tell, until=0.5)) is None
+    assert session.execute(order, lambda: base, partial(tell, until=0.5)) is None
     assert told[-1] == 0.5
 
 
@@ -458,7 +458,11 @@ def test_rows_of_any_dtype_are_trained_on_and_told_apart(dtype: torch.dtype) -> 
         return Brought(lambda: nn.Linear(4, 3), samples, held_out=samples, inputs=Tensor.float)
 
     assert trained(task(1))
-    assert Trainer(SETTINGS, task(1)).origin == Trainer(SETTINGS, task(1)).origin != Trainer(SETTINGS, task(-1)).origin
+    assert (
+        Trainer(SETTINGS, task(1)).config_digest
+        == Trainer(SETTINGS, task(1)).config_digest
+        != Trainer(SETTINGS, task(-1)).config_digest
+    )
 
 
 def test_a_metric_that_few_rows_have_stays_at_the_site() -> None:
@@ -467,6 +471,6 @@ def test_a_metric_that_few_rows_have_stays_at_the_site() -> None:
 
     metrics = {"rare": of_first(9), "common": of_first(10)}
     trainer = Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3), held_out=rows(count=10), metrics=metrics))
-    told = trainer.judge(trainer.initial_model())
+    told = trainer.evaluate_shared(trainer.initial_model())
     assert (told.own["rare"], told.defined) == (0, {"rare": 0, "common": 10})
     assert trainer.evaluate(trainer.initial_model()).own == pytest.approx({"rare": 4711, "common": 4711})

@@ -12,7 +12,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Aggregation, Delivery, Rounds, TaskSettings, Training
 from appliance.common.study import Study
-from appliance.trainer.approvals import FOLDER, Approvals
+from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 
 STUDY = Study("loans", task=TaskSettings("tabular", data="loans", options={"label": "repaid"}))
 
@@ -28,7 +28,7 @@ def test_a_study_is_approved_until_that_is_taken_back(approvals: Approvals, tmp_
     approvals.remove(STUDY)  # none is fine
     approvals.add(STUDY, "alice")
     approvals.require(STUDY)
-    [file] = (tmp_path / FOLDER).iterdir()
+    [file] = (tmp_path / APPROVALS_DIR).iterdir()
     assert file.name == STUDY.digest.removeprefix("sha256:")
     assert file.read_text().startswith("loans, approved by alice, 20")
     approvals.remove(STUDY)
@@ -89,15 +89,15 @@ def test_the_trainers_user_can_read_an_approval_whatever_the_umask_is(approvals:
         approvals.add(STUDY, "alice")
     finally:
         os.umask(before)
-    [file] = (tmp_path / FOLDER).iterdir()
+    [file] = (tmp_path / APPROVALS_DIR).iterdir()
     assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o644, 0o755)
 
 
 def test_a_folder_that_can_not_be_written_is_a_sentence(approvals: Approvals, tmp_path: Path) -> None:
-    (tmp_path / FOLDER).write_text("a file in its place")  # root may write to any folder, but not to this
+    (tmp_path / APPROVALS_DIR).write_text("a file in its place")  # root may write to any folder, but not to this
     with pytest.raises(OperatorError) as refused:
         approvals.add(STUDY, "alice")
-    assert str(refused.value) == f"{tmp_path / FOLDER} can't be changed: File exists"
+    assert str(refused.value) == f"{tmp_path / APPROVALS_DIR} can't be changed: File exists"
 
 
 def test_without_permission_the_sentence_says_what_to_do(
@@ -109,7 +109,7 @@ def test_without_permission_the_sentence_says_what_to_do(
     approvals.add(STUDY, "alice")
     monkeypatch.setattr("os.unlink", refuse)
     monkeypatch.setattr("tempfile.mkstemp", refuse)
-    for change in (functools.partial(approvals.add, who="alice"), approvals.remove):
+    for change in (functools.partial(approvals.add, approved_by="alice"), approvals.remove):
         with pytest.raises(
             OperatorError, match=r"can't be changed: Permission denied; only root may approve and refuse: sudo"
         ):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import ApplianceError
-from appliance.common.ids import Monotonic, digest_of
+from appliance.common.ids import Monotonic, compute_digest
 from appliance.common.settings import Data, Training
 from appliance.common.study import Study
 from appliance.site.client import Ending
@@ -38,7 +38,7 @@ class Site:
         trainer = Trainer(settings, AnnTask(datasets.load(Data(shards=20, shard=shard), folder)))
         self.base = trainer.initial_model()
         self.session = Session(
-            trainer, checkpoint_s, folder / "checkpoint", lambda: Monotonic(self.now), tell_every_s=0.0
+            trainer, checkpoint_s, folder / "checkpoint", lambda: Monotonic(self.now), report_interval_s=0.0
         )
         self.weights = b""
 
@@ -57,15 +57,15 @@ class Site:
                 return ending
             return ""
 
-        order = WorkOrder("train", round_, digest_of(self.base), self.study)
-        trained = self.session.do(order, lambda: self.base, tell)
+        order = WorkOrder("train", round_, compute_digest(self.base), self.study)
+        trained = self.session.execute(order, lambda: self.base, tell)
         self.weights = b"" if trained is None else trained.weights
         return trained is not None
 
     @property
     def checkpoint(self) -> tuple[int, int, int] | None:
         """Round, epoch and mini-batches of the checkpoint on disk."""
-        found = self.store.get()
+        found = self.store.load()
         if isinstance(found, Absent):
             return None
         return found.header.training.round, found.header.epoch, found.header.batches
@@ -162,9 +162,9 @@ def test_a_checkpoint_that_can_not_be_used_is_tried_once(tmp_path: Path, uninter
     """Whole, and of this training by all that it says: another version of the program put other tensors in it."""
     site = Site(tmp_path)
     assert not site.train(after=11)
-    found = site.store.get()
+    found = site.store.load()
     assert isinstance(found, Checkpoint)
-    site.store.put(Checkpoint(found.header, b"of another version"))
+    site.store.save(Checkpoint(found.header, b"of another version"))
     with pytest.raises(ApplianceError):
         site.train()
     assert site.checkpoint is None

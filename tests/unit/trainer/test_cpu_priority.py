@@ -11,7 +11,7 @@ from typing import TypeVar
 import pytest
 
 from appliance.trainer import cpu_priority
-from appliance.trainer.cpu_priority import SLICE_S, compute_in_background
+from appliance.trainer.cpu_priority import TIME_SLICE_S, set_background_priority
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ def _in_background(look: Callable[[], T], niceness: int = 5) -> T:
 
     def work() -> None:
         if niceness:
-            compute_in_background(niceness)
+            set_background_priority(niceness)
         found.append(look())
 
     thread = threading.Thread(target=work)
@@ -58,10 +58,10 @@ def _slice_s() -> float | None:
     reason="this kernel has no slices of a thread's own, or does not show them",
 )
 def test_who_computes_in_the_background_has_long_slices_and_the_others_do_not() -> None:
-    assert _in_background(_slice_s) == SLICE_S
+    assert _in_background(_slice_s) == TIME_SLICE_S
     other = _in_background(_slice_s, niceness=0)
     assert other is not None
-    assert other < SLICE_S
+    assert other < TIME_SLICE_S
 
 
 def test_who_computes_in_the_background_keeps_the_policy_that_the_operator_chose() -> None:

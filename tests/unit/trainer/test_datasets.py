@@ -41,7 +41,7 @@ def tiny_mnist(tmp_path: Path) -> Path:
 @pytest.fixture
 def in_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Prepare in this process: a child takes seconds to import torch, and two tests with one are enough."""
-    monkeypatch.setattr(datasets, "_prepare", prepare)
+    monkeypatch.setattr(datasets, "_run_prepare", prepare)
 
 
 def rows(part: Examples) -> set[bytes]:
@@ -82,7 +82,7 @@ def test_mnist_is_prepared_once_and_then_read(
 ) -> None:
     data = Data(source="mnist", path=tiny_mnist, shard=1, shards=3, seed=5)
     first = datasets.load(data, tmp_path / "state" / "cache")
-    monkeypatch.setattr(datasets, "_prepare", lambda *_: pytest.fail("prepared again"))
+    monkeypatch.setattr(datasets, "_run_prepare", lambda *_: pytest.fail("prepared again"))
     again = datasets.load(data, tmp_path / "state" / "cache")
     assert len(first.training) == 20
     assert len(first.held_out) == 7, "every third of 20, from the second on"
@@ -174,7 +174,7 @@ def test_examples_that_are_none_can_not_exist(images: np.ndarray, labels: np.nda
 def test_another_safetensors_file_is_no_shard(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes((2).to_bytes(8, "little") + b"{}")
     with pytest.raises(ValueError, match="not a shard's file"):
-        examples.read(tmp_path / "x")
+        examples.read_shard(tmp_path / "x")
 
 
 def test_loading_data_imports_neither_torch_nor_torchvision() -> None:

@@ -36,8 +36,8 @@ def trained(trainer: Trainer, resume: TrainingState | None = None) -> TrainingRe
 def test_all_sites_together_judge_the_whole_test_set_once() -> None:
     sites = [Trainer(Training(), AnnTask(digits(number))) for number in range(5)]
     model = trained(sites[0]).weights
-    together = functools.reduce(operator.add, (site.judge(model) for site in sites))
-    whole = Trainer(Training(), AnnTask(digits(shards=1))).judge(model)
+    together = functools.reduce(operator.add, (site.evaluate_shared(model) for site in sites))
+    whole = Trainer(Training(), AnnTask(digits(shards=1))).evaluate_shared(model)
     assert together.cases == whole.cases == 360
     assert together.right == whole.right
     assert np.array_equal(together.answers, whole.answers)
@@ -49,9 +49,9 @@ def test_a_training_tells_the_counts_of_its_base_also_when_it_goes_on_after_a_br
     trainer, states = Trainer(Training(batch_size=100), AnnTask(digits())), list[TrainingState]()
     trainer.train(trainer.initial_model(), round=1, stop=GO, checkpoint=lambda capture: states.append(capture()))
     whole, resumed = trained(trainer), trained(trainer, states[0])
-    assert Counts.parse(whole.counts, 10) == trainer.judge(trainer.initial_model())
+    assert Counts.parse(whole.counts, 10) == trainer.evaluate_shared(trainer.initial_model())
     assert resumed == whole
-    assert trainer.evaluate(whole.weights) == trainer.judge(whole.weights).metrics()
+    assert trainer.evaluate(whole.weights) == trainer.evaluate_shared(whole.weights).metrics()
 
 
 def test_a_site_with_few_held_out_samples_tells_nothing_of_them() -> None:
@@ -61,20 +61,20 @@ def test_a_site_with_few_held_out_samples_tells_nothing_of_them() -> None:
         for count in (9, 10)
     )
     model = nine.initial_model()
-    assert nine.judge(model) == Counts.none(10)
+    assert nine.evaluate_shared(model) == Counts.none(10)
     assert trained(nine).counts == Counts.none(10).encode()
     assert nine.evaluate(trained(nine).weights).samples == 9, "its own operator sees them"
-    assert ten.judge(model).cases == 10
+    assert ten.evaluate_shared(model).cases == 10
 
 
 def test_other_sites_are_told_of_a_part_of_the_rows_and_this_site_of_all() -> None:
     shard = digits()
-    whole, part = (Trainer(Training(), AnnTask(shard), tells_part=tells_part) for tells_part in (False, True))
+    whole, part = (Trainer(Training(), AnnTask(shard), share_subset=tells_part) for tells_part in (False, True))
     model, none = whole.initial_model(), Counts.none(10)
-    told, all_ = part.judge(model), whole.judge(model)
+    told, all_ = part.evaluate_shared(model), whole.evaluate_shared(model)
     assert (told.cases, all_.cases) == (64, 72)
-    assert whole.judge_rest() == b""
-    kept = part.judge_rest()
+    assert whole.evaluate_withheld() == b""
+    kept = part.evaluate_withheld()
     both = told + none.parsed(kept)
     assert (both.cases, both.right) == (all_.cases, all_.right)
     assert np.array_equal(both.answers, all_.answers)
@@ -86,9 +86,9 @@ def test_other_sites_are_told_of_a_part_of_the_rows_and_this_site_of_all() -> No
 def test_the_part_is_not_too_small_either(held_out: int, told: int) -> None:
     shard = digits()
     few = Shard(0, shard.training, shard.held_out.take(np.arange(held_out)))
-    trainer = Trainer(Training(), AnnTask(few), tells_part=True)
-    assert trainer.judge(trainer.initial_model()).cases == told
-    assert Counts.none(10).parsed(trainer.judge_rest()).cases == held_out - told
+    trainer = Trainer(Training(), AnnTask(few), share_subset=True)
+    assert trainer.evaluate_shared(trainer.initial_model()).cases == told
+    assert Counts.none(10).parsed(trainer.evaluate_withheld()).cases == held_out - told
 
 
 class Odd(Task):

@@ -10,13 +10,13 @@ from torch import Tensor, nn
 
 import appliance
 from appliance.common.errors import OperatorError
-from appliance.trainer.export import program_of
+from appliance.trainer.export import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.samples import Samples, Stored
 from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
-from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Task
 from tests.canary_search import found_in
@@ -44,18 +44,18 @@ class Nested(nn.Module):
 
 
 def classes() -> TabularTask:
-    return TabularTask(parse({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
+    return TabularTask(parse_options({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
 
 
 def exported(task: Task, own: PersonalizedModel | None = None) -> bytes:
-    return program_of(task, Network(task, 0).content(), {}, own=own)
+    return export_program(task, Network(task, 0).to_bytes(), {}, personalized=own)
 
 
 @pytest.mark.parametrize(
     "task",
     [
         classes(),
-        RegressionTask(parse(COLUMNS), ROWS, ROWS, 0),
+        RegressionTask(parse_options(COLUMNS), ROWS, ROWS, 0),
         Brought(Nested, ROWS, held_out=ROWS),
         Brought(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
     ],
@@ -71,7 +71,7 @@ def test_a_program_holds_no_row_and_no_path(task: Task) -> None:
 def test_a_program_with_the_local_trees_holds_no_row_and_no_path() -> None:
     pytest.importorskip("lightgbm")
     task = classes()
-    grown = boosting.grow(task, seed=0, threads=1, heard=lambda: False)
+    grown = boosting.fit_trees(task, seed=0, threads=1, should_stop=lambda: False)
     assert grown is not None
     assert (
         found_in(exported(task, PersonalizedModel(grown, "trees", EnsembleWeights(0.5, [0.0, 0.0]))), [*CELLS, *PATHS])

@@ -9,7 +9,7 @@ import torch
 from appliance.aggregation.serialization import parse
 from appliance.common.settings import Data, TaskSettings, Training
 from appliance.trainer import task_loader
-from appliance.trainer.optimizers import Proximal
+from appliance.trainer.optimizers import ProximalTerm
 from appliance.trainer.trainer import Trainer
 
 
@@ -17,7 +17,7 @@ def test_the_gradient_is_that_of_the_papers_loss() -> None:
     """Li et al. 2020, Algorithm 2: h(w) = F(w) + mu / 2 * ||w - w_t||^2."""
     torch.manual_seed(0)
     weights = [torch.randn(*shape, dtype=torch.float64, requires_grad=True) for shape in ((7, 5), (5,))]
-    pull = Proximal(weights, 0.3)
+    pull = ProximalTerm(weights, 0.3)
     base = [weight.detach().clone() for weight in weights]
     with torch.no_grad():
         for weight in weights:

@@ -10,7 +10,7 @@ import torch
 
 from appliance.common.errors import RemoteError
 from appliance.common.settings import Machine, Training
-from appliance.trainer.checkpoint import TrainingState, capture, restore
+from appliance.trainer.checkpoint import TrainingState, capture_state, restore_state
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.optimizers import Adam
 from appliance.trainer.shards import Shard
@@ -107,27 +107,27 @@ def test_the_state_holds_the_network_and_adam_and_fits_no_other_network() -> Non
     ours, again, other = (Network(_Linear(outputs), seed) for outputs, seed in ((2, 0), (2, 1), (4, 0)))
     adam, restored, unfit = (Adam(network.parameters, 1e-2) for network in (ours, again, other))
     adam.step([torch.ones_like(parameter) for parameter in ours.parameters])
-    state = capture(ours, adam, 1, 2)
-    restore(state, again, restored)
-    assert capture(again, restored, 1, 2) == state
-    assert restored.state()["count.0"] == 1.0
+    state = capture_state(ours, adam, 1, 2)
+    restore_state(state, again, restored)
+    assert capture_state(again, restored, 1, 2) == state
+    assert restored.state_dict()["count.0"] == 1.0
     with pytest.raises(RemoteError, match="of another network or optimizer"):
-        restore(state, other, unfit)
+        restore_state(state, other, unfit)
 
 
 def test_the_origin_stands_for_settings_and_shard_and_not_for_when_to_train_and_save() -> None:
     shard = digits()
     changed = shard.training.images.copy()
     changed[0, 0, 0] ^= 1
-    whole = Trainer(SETTINGS, AnnTask(shard)).origin
-    assert Trainer(SETTINGS, AnnTask(shard), Machine(checkpoint_s=1.0, hours=("a",))).origin == whole
+    whole = Trainer(SETTINGS, AnnTask(shard)).config_digest
+    assert Trainer(SETTINGS, AnnTask(shard), Machine(checkpoint_s=1.0, hours=("a",))).config_digest == whole
     changes = ({"seed": 1}, {"epochs": 2}, {"batch_size": 7}, {"learning_rate": 7.0})
     others = [
-        *(Trainer(msgspec.structs.replace(SETTINGS, **change), AnnTask(shard)).origin for change in changes),
-        Trainer(SETTINGS, AnnTask(Shard(1, shard.training, shard.held_out))).origin,
-        Trainer(SETTINGS, AnnTask(Shard(0, shard.training.take(np.arange(9)), shard.held_out))).origin,
+        *(Trainer(msgspec.structs.replace(SETTINGS, **change), AnnTask(shard)).config_digest for change in changes),
+        Trainer(SETTINGS, AnnTask(Shard(1, shard.training, shard.held_out))).config_digest,
+        Trainer(SETTINGS, AnnTask(Shard(0, shard.training.take(np.arange(9)), shard.held_out))).config_digest,
         Trainer(
             SETTINGS, AnnTask(Shard(0, type(shard.training)(changed, shard.training.labels), shard.held_out))
-        ).origin,
+        ).config_digest,
     ]
     assert len({whole, *others}) == 1 + len(others)

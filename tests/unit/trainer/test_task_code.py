@@ -10,7 +10,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.trainer import task_loader
-from appliance.trainer.task_code import GROUP, code_digest, differences
+from appliance.trainer.task_code import ENTRY_POINT_GROUP, code_digest, find_mismatches
 
 TRAP = "raise AssertionError('this code must not run')\n"
 OTHER = "sha256:" + "0" * 64
@@ -53,13 +53,13 @@ def test_an_installed_plug_in_is_known_by_its_name(folder: Path, monkeypatch: py
     installed = folder / "trap-1.0.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: trap\nVersion: 1.0\n")
-    (installed / "entry_points.txt").write_text(f"[{GROUP}]\nloans = trap:make\n")
+    (installed / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nloans = trap:make\n")
     with pytest.raises(OperatorError, match="there is no task loans; known are ann, cnn, tabular, or give MODULE:FACT"):
         code_digest("loans", None)
     monkeypatch.syspath_prepend(folder)
     digest = code_digest("loans", None)
     assert digest == code_digest("trap:make", None)
-    assert differences(TaskSettings("loans", code=digest, packages={"trap": "1.0"}), None) == []
+    assert find_mismatches(TaskSettings("loans", code=digest, packages={"trap": "1.0"}), None) == []
 
 
 def test_what_a_site_has_otherwise_is_a_sentence_each(folder: Path) -> None:
@@ -68,11 +68,11 @@ def test_what_a_site_has_otherwise_is_a_sentence_each(folder: Path) -> None:
     weights = f"sha256:{hashlib.sha256(b'pretrained').hexdigest()}"
     torch = importlib.metadata.version("torch").partition("+")[0]
     right = TaskSettings("trap:make", code=here, packages={"torch": torch}, files={"weights": weights})
-    assert differences(right, folder) == []
+    assert find_mismatches(right, folder) == []
     wrong = TaskSettings(
         "trap:make", code=OTHER, packages={"torch": "1.0", "nothing": "2"}, files={"weights": OTHER, "none": weights}
     )
-    assert differences(wrong, folder) == [
+    assert find_mismatches(wrong, folder) == [
         f"task.code: the study needs {OTHER}, and the code of trap:make here is {here}",
         f"task.packages: the study needs torch 1.0, and here it is {importlib.metadata.version('torch')}",
         "task.packages: the study needs nothing 2, and here it is not installed",
@@ -96,16 +96,16 @@ def test_what_a_site_has_otherwise_is_a_sentence_each(folder: Path) -> None:
     ],
 )
 def test_code_that_is_not_named_or_not_here_is_a_sentence(folder: Path, task: TaskSettings, sentence: str) -> None:
-    [found] = differences(task, folder)
+    [found] = find_mismatches(task, folder)
     assert sentence in found
 
 
 def test_without_a_folder_the_sentence_names_its_key() -> None:
     task = TaskSettings("none:make", code=OTHER)
-    assert differences(task, None) == [
+    assert find_mismatches(task, None) == [
         "task.name: the module none is not on this machine: it is not installed, and studies.code is not set"
     ]
-    [missing] = differences(TaskSettings(files={"weights": OTHER}), None)
+    [missing] = find_mismatches(TaskSettings(files={"weights": OTHER}), None)
     assert "studies.code" in missing
 
 

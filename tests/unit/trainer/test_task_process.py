@@ -79,7 +79,7 @@ class Trainer:
 
     def keep(self, done: WorkResult) -> Digest:
         """Let the node hold a model that was handed in."""
-        return self.node.models.put(self.node.updates.weights.need(done.digest, "what was handed in"))
+        return self.node.models.put(self.node.updates.weights.require(done.digest, "what was handed in"))
 
     @property
     def child(self) -> int:
@@ -114,7 +114,7 @@ def test_the_trainer_itself_refuses_a_study_that_its_operator_has_not_approved(t
         trainer.do("train", base, longer)
     trainer.approvals.add(longer, "alice")
     under_way = trainer.node.assign(WorkOrder("train", 100, base, longer))
-    until(lambda: under_way.share > 0, "it trains")
+    until(lambda: under_way.fraction_done > 0, "it trains")
     trainer.approvals.remove(longer)
     with pytest.raises(OperatorError, match=REFUSED):
         trainer.node.finished(under_way)
@@ -154,7 +154,7 @@ def test_between_two_rounds_a_site_learns_for_itself_and_nobody_else_gets_any_of
     assert judgement.answers[base] == judgement.gain.own
     own = (trainer.folder / "own" / "line.safetensors").read_bytes()
     numbers = own[-24:]  # weights and bias of a line
-    assert numbers not in trainer.node.updates.weights.need(trained.digest, "what was handed in")
+    assert numbers not in trainer.node.updates.weights.require(trained.digest, "what was handed in")
     state = trainer.folder.parent
     assert [path.name for path in state.rglob("*") if path.is_file() and numbers in path.read_bytes()] == [
         "line.safetensors"

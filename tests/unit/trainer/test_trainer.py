@@ -14,8 +14,8 @@ import torch
 
 from appliance.aggregation.counts import MOST_LOSS
 from appliance.aggregation.fedavg import FedAvg
-from appliance.aggregation.lazy_arrays import in_memory
-from appliance.aggregation.serialization import parse, serialise, serialise_model, state_name
+from appliance.aggregation.lazy_arrays import flatten_arrays
+from appliance.aggregation.serialization import parse, serialize, serialize_model, state_name
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.model_metadata import Metrics
@@ -81,7 +81,7 @@ def test_a_study_begins_without_the_state_that_another_ones_strategy_left_in_its
     network = trainer.initial_model()
     arrays = parse(network, trainer.layout)
     state = {state_name("first", name): np.ones_like(array) for name, array in arrays.items()}
-    assert trainer.initial_model(serialise_model({**arrays, **state}, trainer.layout)) == network
+    assert trainer.initial_model(serialize_model({**arrays, **state}, trainer.layout)) == network
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_what_can_begin_no_study_is_refused(content: bytes | float, problem: str
     trainer = Trainer(Training(), ann())
     if isinstance(content, float):
         arrays = {tensor.name: np.full(tensor.shape, content, np.float32) for tensor in trainer.layout}
-        content = serialise(arrays, trainer.layout)
+        content = serialize(arrays, trainer.layout)
     with pytest.raises(OperatorError, match=f"^initial: .*{problem}"):
         trainer.initial_model(content)
 
@@ -132,7 +132,7 @@ def test_the_loop_is_the_textbook_loop_bit_for_bit() -> None:
             torch.nn.functional.cross_entropy(network(images[places]), labels[places]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
     expected = {name: tensor.numpy() for name, tensor in network.state_dict().items()}
-    assert trained(trainer, base, 9).weights == serialise(expected, trainer.layout)
+    assert trained(trainer, base, 9).weights == serialize(expected, trainer.layout)
 
 
 def test_adam_is_pytorchs_adam() -> None:
@@ -165,8 +165,8 @@ def test_federated_rounds_on_the_digits_learn() -> None:
         mean = FedAvg(layout)
         for trainer in trainers:
             update = trained(trainer, model, round_)
-            mean.add(in_memory(parse_update(update.weights, layout)), update.samples)
-        model = serialise(mean.result(), layout)
+            mean.add(flatten_arrays(parse_update(update.weights, layout)), update.samples)
+        model = serialize(mean.result(), layout)
         accuracies.append(trainers[0].evaluate(model).accuracy)
     assert accuracies[0] < 0.3
     assert accuracies[-1] > 0.9
@@ -279,7 +279,7 @@ def test_a_training_that_diverges_says_what_to_change() -> None:
 def test_a_model_whose_loss_is_no_number_is_judged_as_bad_as_can_be() -> None:
     trainer = Trainer(Training(), ann())
     huge = {tensor.name: np.full(tensor.shape, 1e30, np.float32) for tensor in trainer.layout}
-    metrics = trainer.evaluate(serialise(huge, trainer.layout))
+    metrics = trainer.evaluate(serialize(huge, trainer.layout))
     assert metrics.loss == MOST_LOSS
     assert msgspec.json.decode(msgspec.json.encode(metrics), type=type(metrics)) == metrics
 
@@ -289,7 +289,7 @@ def test_the_state_of_a_strategy_in_a_model_has_no_effect_on_training_and_judgin
     base = trainer.initial_model()
     arrays = parse(base, trainer.layout)
     with_state = arrays | {state_name("first", name): np.full_like(array, 1e30) for name, array in arrays.items()}
-    model = serialise_model(with_state, trainer.layout)
+    model = serialize_model(with_state, trainer.layout)
     assert trainer.evaluate(model) == trainer.evaluate(base)
     assert trained(trainer, model) == trained(trainer, base), "the update has no state"
     with pytest.raises(RemoteError, match="tensors, and 6 are expected"):

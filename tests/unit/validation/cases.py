@@ -7,10 +7,10 @@ import zlib
 import msgspec
 from msgspec.structs import replace
 
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel, MaskedSum, Metrics
 from appliance.common.settings import Privacy, Rounds
-from appliance.common.study import FirstModel, Study
+from appliance.common.study import InitialModel, Study
 from appliance.protocol.requests import (
     AcceptProtocol,
     AddMember,
@@ -24,24 +24,24 @@ from appliance.protocol.requests import (
     SignedRequest,
     SiteRequest,
     StartStudy,
-    read_demand,
+    decode_site_request,
 )
 from appliance.protocol.secagg_messages import Cohort
-from appliance.raft.membership import Membership, encode_membership, of
+from appliance.raft.membership import Membership, encode_membership, make_membership
 from appliance.raft.messages import Entry
 from appliance.raft.proposal import Proposal
-from appliance.rounds.aggregator import ASKED_FOR
+from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from appliance.rounds.best_model import EvaluatedModel
 from appliance.rounds.exchange import FinishedUpdate
 from appliance.rounds.studies import Studies
-from appliance.validation.context import Observations, Unmasked
+from appliance.validation.context import Observations, UnmaskResult
 from appliance.validation.validator import validate
 
 VALID, INVALID, UNVERIFIED = "valid", "invalid", "unverified"
-FOUR = of("abcd")
-PLACE = AddMember("e", "host").member.place
+FOUR = make_membership("abcd")
+PLACE = AddMember("e", "host").member.address
 WITH_LEARNER = FOUR.with_learner("e", PLACE)
-M = [digest_of(bytes([number])) for number in range(9)]
+M = [compute_digest(bytes([number])) for number in range(9)]
 GOOD, BAD = Metrics(0.9, 0.1, 10_000), Metrics(0.1, 2.0, 10_000)
 REQUEST = b"r" * 16
 PAUSE = SetStudyState("s", "pause")
@@ -78,7 +78,7 @@ def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, *
     digests = [each.digest for each in studies.by_name.values()]
     state = studies.encode()
     if protocol > 1:
-        started = (read_demand(each).change for each in (*before, *entries) if isinstance(each, SignedRequest))
+        started = (decode_site_request(each).change for each in (*before, *entries) if isinstance(each, SignedRequest))
         digest = next((each.study.digest for each in started if isinstance(each, StartStudy)), [*digests, M[0]][0])
         is_unbound = lambda each: isinstance(each, GlobalModel) and not each.study_digest  # noqa: E731
         entries = [replace(each, study_digest=digest) if is_unbound(each) else each for each in entries]
@@ -100,7 +100,7 @@ def model(version, **changes):
 
 def started(study):
     approvals = [signed(node, SetApproval("s", study.digest, True)) for node in "bcd"]
-    return [signed("a", StartStudy(study, FirstModel(M[0]))), *approvals, model(0)]
+    return [signed("a", StartStudy(study, InitialModel(M[0]))), *approvals, model(0)]
 
 
 def rollback(version, target, **changes):
@@ -112,14 +112,16 @@ def fallen(before, version, absent=()):
     studies = Studies()
     for each in before:
         apply(studies, each)
-    return studies.by_name["s"].lineage.race.fallen(EvaluatedModel(version, M[version], BAD, frozenset(absent), 4), 0.1)
+    return studies.by_name["s"].lineage.tracker.rollback_reason(
+        EvaluatedModel(version, M[version], BAD, frozenset(absent), 4), 0.1
+    )
 
 
 SEALED = Study("s", rounds=Rounds(last=9), privacy=Privacy(trusted_sites=True, epsilon=2.0))
 TRAINED = [*started(SEALED), model(1, updates=4, epsilon=1.0), model(2, updates=4, judged=GOOD, epsilon=1.0)]
 NEXT = model(3, updates=3, epsilon=1.5)
 TO_BEST = rollback(3, 1, judged=BAD, because=fallen(TRAINED, 2), epsilon=1.0)
-ASKED = rollback(3, 0, request=REQUEST, because=ASKED_FOR, epsilon=1.0)
+ASKED = rollback(3, 0, request=REQUEST, because=OPERATOR_ROLLBACK_REASON, epsilon=1.0)
 AUTHORIZED = signed("c", AuthorizeRollback(REQUEST, SEALED.digest, 0))
 LAST = [*started(replace(SEALED, rounds=Rounds(last=1))), model(1, updates=4)]
 FINAL = model(1, round=2, base=M[1], is_tally=True, updates=4, judged=GOOD)
@@ -143,7 +145,7 @@ def unmasked(round_, **changes):
 
 
 def own(round_, metrics=None):
-    return Unmasked(cohort(round_).id, M[round_], 9, metrics)
+    return UnmaskResult(cohort(round_).id, M[round_], 9, metrics)
 
 
 BEGUN = started(SUMMED)
@@ -173,7 +175,7 @@ CASES = {
     "unreadable data": case(INVALID, Entry(1, 1, "data", b"x")),
     # Membership
     "first members": case(VALID, FOUR, is_bootstrap=True, **FOUNDING),
-    "other first members": case(INVALID, of("abc"), is_bootstrap=True),
+    "other first members": case(INVALID, make_membership("abc"), is_bootstrap=True),
     "first members with a learner": case(INVALID, WITH_LEARNER, is_bootstrap=True),
     "first members twice": case(INVALID, FOUR, FOUR, is_bootstrap=True),
     "requested addition": case(VALID, signed("c", AddMember("e", "host")), WITH_LEARNER),
@@ -184,27 +186,27 @@ CASES = {
     "second addition with one request": case(
         INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER, signed("c", RemoveMember("e")), FOUR, WITH_LEARNER
     ),
-    "addition as a voter": case(INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER.promoted("e")),
-    "requested promotion": case(VALID, signed("e", Promote()), WITH_LEARNER.promoted("e"), members=WITH_LEARNER),
-    "unrequested promotion": case(INVALID, WITH_LEARNER.promoted("e"), members=WITH_LEARNER, live={"e"}),
+    "addition as a voter": case(INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER.with_promoted("e")),
+    "requested promotion": case(VALID, signed("e", Promote()), WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER),
+    "unrequested promotion": case(INVALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, live={"e"}),
     "promotion of a live node before the upgrade": case(
-        VALID, WITH_LEARNER.promoted("e"), members=WITH_LEARNER, protocol=1, live={"e"}
+        VALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, protocol=1, live={"e"}
     ),
     "promotion of a silent node before the upgrade": case(
-        UNVERIFIED, WITH_LEARNER.promoted("e"), members=WITH_LEARNER, protocol=1
+        UNVERIFIED, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, protocol=1
     ),
-    "removal that the member asks for": case(VALID, signed("d", RemoveMember("d")), of("abc")),
-    "removal that two ask for": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), of("abc")),
-    "removal that one asks for": case(INVALID, signed("a", RemoveMember("d")), of("abc")),
-    "two removals at once": case(INVALID, signed("c", RemoveMember("c")), of("ab")),
-    "demotion": case(INVALID, of("abc").with_learner("d", "d")),
+    "removal that the member asks for": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
+    "removal that two ask for": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
+    "removal that one asks for": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
+    "two removals at once": case(INVALID, signed("c", RemoveMember("c")), make_membership("ab")),
+    "demotion": case(INVALID, make_membership("abc").with_learner("d", "d")),
     "other address": case(INVALID, replace(FOUR, voters={**FOUR.voters, "d": "x"})),
     "compressed membership": case(
         INVALID, Entry(1, 1, "members", zlib.compress(encode_membership(WITH_LEARNER))), protocol=1
     ),
     "same members": case(INVALID, FOUR),
-    "BFT mode on": case(VALID, FOUR, members=of("abcd", guarded=False)),
-    "BFT mode off": case(INVALID, of("abcd", guarded=False)),
+    "BFT mode on": case(VALID, FOUR, members=make_membership("abcd", bft_mode=False)),
+    "BFT mode off": case(INVALID, make_membership("abcd", bft_mode=False)),
     # Requests
     "request": case(VALID, ONCE),
     "request with a false signature": case(INVALID, signed("c", PAUSE, b"false")),
@@ -226,6 +228,9 @@ CASES = {
     "upgrade with signatures of another term": case(INVALID, upgrade(term=0), protocol=1),
     "upgrade with a false signature": case(INVALID, upgrade(d=signed("d", AcceptProtocol(2, 1), b"")), protocol=1),
     "upgrade with another node's signature": case(INVALID, upgrade(d=signed("a", AcceptProtocol(2, 1))), protocol=1),
+    "upgrade with a timestamp": case(
+        INVALID, upgrade(d=msgspec.structs.replace(signed("d", AcceptProtocol(2, 1)), at=1.0)), protocol=1
+    ),
     "founding protocol": case(VALID, upgrade(""), ONCE, **FOUNDING),
     "other founding protocol": case(INVALID, upgrade(""), protocol=1, founding_protocol=3),
     "founding protocol that is not configured": case(INVALID, upgrade(""), protocol=1),
@@ -250,7 +255,7 @@ CASES = {
     "training after the last round": case(INVALID, model(2, updates=4), before=LAST),
     "rollback after the final evaluation": case(
         INVALID,
-        rollback(2, 0, round=3, request=REQUEST, because=ASKED_FOR, judged=GOOD),
+        rollback(2, 0, round=3, request=REQUEST, because=OPERATOR_ROLLBACK_REASON, judged=GOOD),
         before=[*LAST, FINAL],
         protocol=1,
     ),
@@ -290,7 +295,7 @@ CASES = {
     ),
     "model of the sum": case(VALID, unmasked(1), before=MASKED, unmasked=own(1)),
     "model of a sum that is still masked": case(UNVERIFIED, unmasked(1), before=MASKED),
-    "model of an invalid sum": case(INVALID, unmasked(1), before=MASKED, unmasked=Unmasked(cohort().id, None)),
+    "model of an invalid sum": case(INVALID, unmasked(1), before=MASKED, unmasked=UnmaskResult(cohort().id, None)),
     "other model than the sum's": case(INVALID, unmasked(1, digest=M[5]), before=MASKED, unmasked=own(1)),
     "metrics that differ in the last digit": case(
         VALID, unmasked(1, judged=replace(GOOD, loss=0.1 + 1e-15)), before=MASKED, unmasked=own(1, GOOD)
@@ -298,7 +303,7 @@ CASES = {
     "other AUROC": case(INVALID, unmasked(1, judged=replace(GOOD, auroc=0.9)), before=MASKED, unmasked=own(1, GOOD)),
     "model without a sum": case(INVALID, model(1, updates=4), before=BEGUN),
     "model without updates": case(INVALID, model(1), before=BEGUN),
-    "invalid sum abandoned": case(VALID, ABANDONED, before=MASKED, unmasked=Unmasked(cohort().id, None)),
+    "invalid sum abandoned": case(VALID, ABANDONED, before=MASKED, unmasked=UnmaskResult(cohort().id, None)),
     "valid sum abandoned": case(UNVERIFIED, ABANDONED, before=MASKED, unmasked=own(1)),
     "rollback that the sum's metrics call for": case(VALID, SUM_TO_BEST, before=FOURTH, unmasked=own(4, BAD)),
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=own(4, GOOD)),

@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from appliance.protocol.log_entries import Said
+from appliance.protocol.log_entries import EntryPayload
 from appliance.raft.membership import Membership
 from appliance.raft.messages import Entry, EntryKind
 from appliance.validation import membership, models, requests, validator
@@ -40,5 +40,9 @@ def test_each_field_of_each_kind_of_entry_has_a_documented_verifier():
     table = page.partition("## Validation")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `([\w-]+)`[^|]*\|([^|]+)\|[^|]+\|[^|]+\|$", table, re.MULTILINE)
     documented = {(kind, field) for kind, fields in rows for field in re.findall(r"`(\w+)`", fields)}
-    fields = {(kind.__name__, name) for kind in (Entry, Membership, *get_args(Said)) for name in kind.__struct_fields__}
+    fields = {
+        (kind.__name__, name)
+        for kind in (Entry, Membership, *get_args(EntryPayload))
+        for name in kind.__struct_fields__
+    }
     assert documented == fields | {(kind, "data") for kind in get_args(EntryKind)}

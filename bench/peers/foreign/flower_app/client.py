@@ -11,7 +11,7 @@ app = ClientApp()
 @app.train()
 def train(message: Message, context: Context) -> Message:
     """Train from the model in the message."""
-    task = Task(int(context.node_config["partition-id"]), judges=False)
+    task = Task(int(context.node_config["partition-id"]), evaluates=False)
     round_ = int(message.content["config"]["server-round"])
     weights = task.train(message.content["arrays"].to_numpy_ndarrays(), round_)
     metrics = MetricRecord({"num-examples": task.samples})

@@ -4,7 +4,7 @@ from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from bench.peers.foreign.task import SHARDS, Task, now, tell
+from bench.peers.foreign.task import SHARDS, Task, now, report_model
 
 app = ServerApp()
 
@@ -12,12 +12,12 @@ app = ServerApp()
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     """Run the rounds."""
-    task = Task(None, judges=True)
+    task = Task(None, evaluates=True)
 
-    def judge(round_: int, arrays: ArrayRecord) -> MetricRecord:
+    def evaluate(round_: int, arrays: ArrayRecord) -> MetricRecord:
         at = now()
         accuracy = task.accuracy(arrays.to_numpy_ndarrays())
-        tell(round_, at, accuracy)
+        report_model(round_, at, accuracy)
         return MetricRecord({"accuracy": accuracy})
 
     strategy = FedAvg(fraction_train=1.0, fraction_evaluate=0.0, min_train_nodes=SHARDS, min_available_nodes=SHARDS)
@@ -25,5 +25,5 @@ def main(grid: Grid, context: Context) -> None:
         grid=grid,
         initial_arrays=ArrayRecord(task.weights()),
         num_rounds=int(context.run_config["rounds"]),
-        evaluate_fn=judge,
+        evaluate_fn=evaluate,
     )

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from appliance.crypto.envelope.key_pool import _read_key
-from appliance.crypto.envelope.keygen import LONG, REST_S, SHORT, SHORT_BITS
+from appliance.crypto.envelope.keygen import IDLE_DELAY_S, LONG, SHORT, SHORT_BITS
 
 _CHILD = "from appliance.crypto.envelope import keymaker; keymaker.REST_S = {rest_s}; keymaker.main()"
 
@@ -31,11 +31,11 @@ def child(rest_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
 
 
 def test_a_key_for_later_is_made_after_a_rest() -> None:
-    with child(REST_S) as (orders, keys):
+    with child(IDLE_DELAY_S) as (orders, keys):
         began = time.monotonic()
         orders.write(LONG * 2)
         assert _read_key(keys)
-        assert time.monotonic() - began >= REST_S
+        assert time.monotonic() - began >= IDLE_DELAY_S
         assert _read_key(keys)
 
 

@@ -22,11 +22,11 @@ from appliance.crypto.envelope.keygen import LONG, SHORT, SHORT_BITS
 from appliance.crypto.envelope.keys import (
     REPLY_SECRET_BYTES,
     Suite,
-    key_id_of,
-    load_public,
+    build_private_key,
     load_recipient,
-    private_key,
+    load_rsa_public_key,
     public_der,
+    public_key_id,
     round_key_id,
 )
 
@@ -43,8 +43,8 @@ def _wait_for(condition: Callable[[], bool], bound_s: float = 60.0) -> None:
 def test_a_public_key_survives_its_encoding() -> None:
     key = rsa.generate_private_key(public_exponent=65537, key_size=BITS)
     der = public_der(key)
-    assert public_der(load_public(der)) == der == public_der(key.public_key())
-    assert len(key_id_of(der)) == len(round_key_id(bytes(32))) == 32
+    assert public_der(load_rsa_public_key(der)) == der == public_der(key.public_key())
+    assert len(public_key_id(der)) == len(round_key_id(bytes(32))) == 32
 
 
 def test_other_public_keys_are_refused() -> None:
@@ -64,18 +64,18 @@ def test_other_public_keys_are_refused() -> None:
         (public_der(small), "not RSA of 2048"),
     ]:
         with pytest.raises(RemoteError, match=reason):
-            load_public(der)
+            load_rsa_public_key(der)
 
 
 def test_the_pool_fills_and_gives_no_key_twice() -> None:
     with RsaKeyPool(3, BITS) as pool:
-        _wait_for(lambda: pool.level == 3)
-        taken = [pool.take_reply_key() for _ in range(6)]
+        _wait_for(lambda: pool.available == 3)
+        taken = [pool.acquire_reply_key() for _ in range(6)]
         assert len({key.recipient.id for key in taken}) == 6
         assert len({key.secret for key in taken}) == 6
         assert all(len(key.secret) == REPLY_SECRET_BYTES for key in taken)
-        _wait_for(lambda: pool.level == 3)
-    assert pool.level == 0
+        _wait_for(lambda: pool.available == 3)
+    assert pool.available == 0
 
 
 class _NeverRefilled(RsaKeyPool):
@@ -85,28 +85,32 @@ class _NeverRefilled(RsaKeyPool):
         super().__init__(size, BITS)
         self.orders: list[bytes] = []
 
-    def _order(self, kinds: bytes) -> None:
+    def _request_keys(self, kinds: bytes) -> None:
         if len(self.orders) < 2:
-            super()._order(kinds)
+            super()._request_keys(kinds)
         self.orders.append(kinds)
 
 
 def test_only_a_pool_that_is_low_is_in_a_hurry() -> None:
     with _NeverRefilled(5) as pool:
-        _wait_for(lambda: pool.level == 5 and len(pool._keys[LONG]) == 2)
+        _wait_for(lambda: pool.available == 5 and len(pool._keys[LONG]) == 2)
         for _ in range(4):
-            pool.take_reply_key()
-        pool.take_token_key()
+            pool.acquire_reply_key()
+        pool.acquire_token_key()
         for _ in range(2):
-            pool.take()
+            pool.acquire_long_key()
     first = [LONG.upper() * 2, SHORT.upper() * 5]
     assert pool.orders == [*first, SHORT, SHORT, *[SHORT.upper()] * 3, LONG, LONG]
 
 
 def test_what_guards_by_itself_is_a_long_key_and_no_other_is() -> None:
     with RsaKeyPool(1, 3072) as pool:
-        sizes = [pool.take().rsa.key_size, pool.take_reply_key().rsa.key_size, pool.take_token_key().key_size]
-        assert pool.take().secret == b""
+        sizes = [
+            pool.acquire_long_key().rsa.key_size,
+            pool.acquire_reply_key().rsa.key_size,
+            pool.acquire_token_key().key_size,
+        ]
+        assert pool.acquire_long_key().secret == b""
     assert sizes == [3072, SHORT_BITS, SHORT_BITS]
 
 
@@ -120,13 +124,13 @@ def test_closing_is_prompt_even_while_a_key_is_made() -> None:
 
 def test_a_dead_child_costs_no_key(caplog: pytest.LogCaptureFixture) -> None:
     with RsaKeyPool(1, BITS) as pool:
-        _wait_for(lambda: pool.level == 1)
+        _wait_for(lambda: pool.available == 1)
         child = pool._child
         assert child is not None
         os.kill(child.pid, signal.SIGKILL)
         _wait_for(lambda: pool._child is None)
-        assert all(pool.take_reply_key().rsa.key_size == SHORT_BITS for _ in range(2))
-        assert all(pool.take().rsa.key_size == BITS for _ in range(3))
+        assert all(pool.acquire_reply_key().rsa.key_size == SHORT_BITS for _ in range(2))
+        assert all(pool.acquire_long_key().rsa.key_size == BITS for _ in range(3))
     assert "the process that makes keys does not run (it ended)" in caplog.text
 
 
@@ -136,19 +140,19 @@ def test_a_child_that_cant_start_is_a_fault_until_one_does(monkeypatch: pytest.M
     def refuse(_: int) -> subprocess.Popen[bytes]:
         raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
 
-    monkeypatch.setattr(pool_module, "_RESTART_S", 0.05)
+    monkeypatch.setattr(pool_module, "_RESTART_DELAY_S", 0.05)
     monkeypatch.setattr(pool_module, "_start_child", refuse)
     with RsaKeyPool(1, BITS) as pool:
         _wait_for(lambda: "does not run (Resource temporarily unavailable)" in pool.fault)
         monkeypatch.setattr(pool_module, "_start_child", start)
-        assert pool.take_reply_key().rsa.key_size == SHORT_BITS
+        assert pool.acquire_reply_key().rsa.key_size == SHORT_BITS
         assert pool.fault == ""
 
 
 def test_a_sealed_key_of_the_pool_is_a_sound_one() -> None:
     with RsaKeyPool(1, BITS) as pool:
-        _wait_for(lambda: pool.level == 1)
-        numbers = pool.take().rsa.private_numbers()
+        _wait_for(lambda: pool.available == 1)
+        numbers = pool.acquire_long_key().rsa.private_numbers()
     assert numbers.p * numbers.q == numbers.public_numbers.n
 
 
@@ -156,16 +160,16 @@ RSA = rsa.generate_private_key(public_exponent=65537, key_size=BITS)
 
 
 def test_a_hybrid_key_survives_its_encoding() -> None:
-    key = private_key(RSA, "rsa+mlkem768")
+    key = build_private_key(RSA, "rsa+mlkem768")
     encoding = key.recipient.encoding
     assert len(encoding) == len(public_der(RSA)) + 1184
-    assert load_recipient(encoding, "rsa+mlkem768").id == key.recipient.id == key_id_of(encoding)
-    assert key.recipient.id != private_key(RSA, "rsa").recipient.id
+    assert load_recipient(encoding, "rsa+mlkem768").id == key.recipient.id == public_key_id(encoding)
+    assert key.recipient.id != build_private_key(RSA, "rsa").recipient.id
 
 
 def test_no_suite_is_taken_for_the_other() -> None:
     """Or a leader could have everybody seal to RSA alone."""
-    plain, hybrid = (private_key(RSA, suite).recipient.encoding for suite in ("rsa", "rsa+mlkem768"))
+    plain, hybrid = (build_private_key(RSA, suite).recipient.encoding for suite in ("rsa", "rsa+mlkem768"))
     with pytest.raises(RemoteError, match="is not of the kind rsa\\+mlkem768 that this cluster uses"):
         load_recipient(plain, "rsa+mlkem768")
     with pytest.raises(RemoteError, match="is not of the kind rsa that this cluster uses"):
@@ -184,7 +188,7 @@ def test_rubbish_is_no_key_and_raises_nothing_else(content: bytes, suite: Suite)
 
 def test_who_takes_from_an_empty_pool_waits_for_the_child() -> None:
     with RsaKeyPool(1, BITS) as pool:
-        taken = [pool.take() for _ in range(4)]
+        taken = [pool.acquire_long_key() for _ in range(4)]
         assert len({key.recipient.id for key in taken}) == 4
         assert pool.longest_wait_s > 0.0
 
@@ -194,7 +198,7 @@ def test_a_pool_that_is_closed_keeps_nobody_waiting() -> None:
         waiting = threading.Thread(target=lambda: errors.append(_error_of(pool)))
         errors: list[ApplianceError] = []
         for _ in range(2):
-            pool.take()
+            pool.acquire_long_key()
         waiting.start()
     waiting.join(5.0)
     assert not waiting.is_alive()
@@ -202,7 +206,7 @@ def test_a_pool_that_is_closed_keeps_nobody_waiting() -> None:
 
 def _error_of(pool: RsaKeyPool) -> ApplianceError:
     try:
-        pool.take()
+        pool.acquire_long_key()
     except ApplianceError as error:
         return error
     return ApplianceError("it had a key after all")

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.common.errors import RemoteError
-from appliance.crypto.envelope.padding import BLOCK, LENGTH_BYTES, pad, padded_length, unpad
+from appliance.crypto.envelope.padding import BLOCK_BYTES, LENGTH_BYTES, pad, padded_length, unpad
 
 
 def _padded(length: int, *message: bytes) -> bytes:
@@ -30,11 +30,11 @@ def test_any_bytes_are_content_or_refused(content: bytes) -> None:
     assert _padded(len(content), message) == content  # one content has one encoding
 
 
-@pytest.mark.parametrize("weights", [0, 1, BLOCK - 1, BLOCK, BLOCK + 1, 1_567_336])
+@pytest.mark.parametrize("weights", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 1_567_336])
 def test_what_stands_beside_the_weights_fits_and_does_not_show(weights: int) -> None:
     length = padded_length(weights)
-    assert length % BLOCK == 0
-    assert length - weights >= BLOCK
+    assert length % BLOCK_BYTES == 0
+    assert length - weights >= BLOCK_BYTES
     assert {len(_padded(length, bytes(weights + beside))) for beside in (900, 3000)} == {length}
 
 

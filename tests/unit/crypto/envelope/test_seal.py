@@ -18,7 +18,7 @@ from appliance.crypto.envelope.seal import (
     seal_parts,
     seal_under_key,
 )
-from appliance.crypto.envelope.stream import CHUNK, TAG
+from appliance.crypto.envelope.stream import CHUNK_BYTES, TAG_BYTES
 
 VECTORS = Path(__file__).parents[3] / "vectors"
 _loaded = load_pem_private_key((VECTORS / "recipient.pem").read_bytes(), None)
@@ -26,7 +26,7 @@ assert isinstance(_loaded, RSAPrivateKey)
 PRIVATE = PrivateKey(_loaded)
 ROUND_KEY = bytes(range(32))
 NUMBERS = st.integers(0, 2**62 - 1)
-LENGTHS = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, 3 * CHUNK - 5]
+LENGTHS = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 3 * CHUNK_BYTES - 5]
 
 
 def _payload(length: int) -> bytes:
@@ -51,7 +51,7 @@ def test_what_is_sealed_to_a_key_opens_with_it(payload: bytes, kind: EnvelopeKin
 def test_payloads_of_every_chunk_count_open(length: int, wrap: Any) -> None:
     payload = _payload(length)
     envelope = seal_parts([wrap(payload)], PRIVATE.recipient, kind=EnvelopeKind.TO_LEADER, term=1, round=1)
-    assert len(envelope) == 72 + 256 + length + TAG * max(1, -(-length // CHUNK))
+    assert len(envelope) == 72 + 256 + length + TAG_BYTES * max(1, -(-length // CHUNK_BYTES))
     assert open_envelope(wrap(envelope), PRIVATE) == payload
     assert open_under_key(seal_under_key(wrap(payload), ROUND_KEY, term=1, round=1), ROUND_KEY) == payload
 
@@ -87,7 +87,7 @@ def test_every_cut_and_every_tail_is_refused() -> None:
     for length in range(len(SMALL)):
         with pytest.raises(RemoteError):
             open_envelope(SMALL[:length], PRIVATE)
-    for tail in (b"\x00", bytes(TAG), bytes(CHUNK)):
+    for tail in (b"\x00", bytes(TAG_BYTES), bytes(CHUNK_BYTES)):
         with pytest.raises(RemoteError):
             open_envelope(SMALL + tail, PRIVATE)
 
@@ -103,7 +103,7 @@ def test_rubbish_is_refused(content: bytes) -> None:
 
 def _chunks(envelope: bytes) -> list[bytes]:
     body = envelope[72:]
-    return [body[start : start + CHUNK + TAG] for start in range(0, len(body), CHUNK + TAG)]
+    return [body[start : start + CHUNK_BYTES + TAG_BYTES] for start in range(0, len(body), CHUNK_BYTES + TAG_BYTES)]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def _chunks(envelope: bytes) -> list[bytes]:
     ],
 )
 def test_moved_chunks_are_refused(order: list[int], what: str) -> None:
-    envelope = seal_under_key(_payload(3 * CHUNK), ROUND_KEY, term=1, round=1)
+    envelope = seal_under_key(_payload(3 * CHUNK_BYTES), ROUND_KEY, term=1, round=1)
     chunks = _chunks(envelope)
     moved = envelope[:72] + b"".join(chunks[number] for number in order)
     with pytest.raises(RemoteError):
@@ -126,9 +126,9 @@ def test_moved_chunks_are_refused(order: list[int], what: str) -> None:
 
 
 def test_an_empty_last_chunk_is_refused_by_its_length() -> None:
-    envelope = seal_under_key(_payload(CHUNK), ROUND_KEY, term=1, round=1)
+    envelope = seal_under_key(_payload(CHUNK_BYTES), ROUND_KEY, term=1, round=1)
     with pytest.raises(RemoteError, match="last chunk is empty"):
-        open_under_key(envelope + bytes(TAG), ROUND_KEY)
+        open_under_key(envelope + bytes(TAG_BYTES), ROUND_KEY)
 
 
 def test_the_header_of_one_envelope_does_not_fit_another() -> None:
@@ -149,7 +149,7 @@ def test_an_envelope_for_another_key_is_refused_before_any_work() -> None:
         open_under_key(SMALL, ROUND_KEY)
 
 
-@given(st.lists(st.sampled_from([0, 1, 7, CHUNK - 1, CHUNK, CHUNK + 1]), max_size=5))
+@given(st.lists(st.sampled_from([0, 1, 7, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1]), max_size=5))
 def test_parts_are_sealed_as_the_whole_would_be(lengths: list[int]) -> None:
     parts = [_payload(length) for length in lengths]
     envelope = seal_parts(parts, PRIVATE.recipient, kind=EnvelopeKind.TO_LEADER, term=1, round=2)

@@ -8,11 +8,11 @@ from appliance.common.errors import RemoteError
 from appliance.crypto.envelope.header import SALT_BYTES, EnvelopeKind, Header
 from appliance.crypto.envelope.keys import round_key_id
 from appliance.crypto.envelope.seal import seal_content
-from appliance.crypto.envelope.stream import CHUNK, SEALED_CHUNK, PayloadReader
+from appliance.crypto.envelope.stream import CHUNK_BYTES, SEALED_CHUNK_BYTES, PayloadReader
 
 KEY = bytes(range(32))
 HEADER = Header(EnvelopeKind.PROPOSED, 3, 7, round_key_id(KEY), b"s" * SALT_BYTES, b"")
-LENGTHS = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK - 5]
+LENGTHS = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES - 5]
 
 
 def payload(length: int) -> bytes:
@@ -44,33 +44,40 @@ def test_any_part_is_that_of_the_payload(length: int, data: st.DataObject) -> No
 
 
 def test_reading_on_reads_and_opens_each_chunk_once() -> None:
-    kept = Kept(3 * CHUNK - 5)
+    kept = Kept(3 * CHUNK_BYTES - 5)
     reader = kept.reader()
-    step = CHUNK // 3
-    assert b"".join(reader.read(at, min(at + step, 3 * CHUNK - 5)) for at in range(0, 3 * CHUNK - 5, step))
-    assert [stop - start for start, stop in kept.reads] == [SEALED_CHUNK, SEALED_CHUNK, SEALED_CHUNK - 5]
+    step = CHUNK_BYTES // 3
+    assert b"".join(reader.read(at, min(at + step, 3 * CHUNK_BYTES - 5)) for at in range(0, 3 * CHUNK_BYTES - 5, step))
+    assert [stop - start for start, stop in kept.reads] == [
+        SEALED_CHUNK_BYTES,
+        SEALED_CHUNK_BYTES,
+        SEALED_CHUNK_BYTES - 5,
+    ]
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_a_changed_chunk_gives_nothing_and_the_others_all(number: int) -> None:
-    kept = Kept(3 * CHUNK)
-    kept.envelope[HEADER.size + number * SEALED_CHUNK + 99] ^= 1
+    kept = Kept(3 * CHUNK_BYTES)
+    kept.envelope[HEADER.size + number * SEALED_CHUNK_BYTES + 99] ^= 1
     reader = kept.reader()
     for each in range(3):
-        part = slice(each * CHUNK, (each + 1) * CHUNK)
+        part = slice(each * CHUNK_BYTES, (each + 1) * CHUNK_BYTES)
         if each == number:
             with pytest.raises(RemoteError, match="not authentic"):
                 reader.read(part.start, part.start + 1)
         else:
-            assert reader.read(part.start, part.stop) == payload(3 * CHUNK)[part]
+            assert reader.read(part.start, part.stop) == payload(3 * CHUNK_BYTES)[part]
 
 
 def test_a_chunk_in_another_ones_place_is_refused() -> None:
-    kept = Kept(3 * CHUNK)
+    kept = Kept(3 * CHUNK_BYTES)
     start = HEADER.size
-    kept.envelope[start : start + SEALED_CHUNK], kept.envelope[start + SEALED_CHUNK : start + 2 * SEALED_CHUNK] = (
-        kept.envelope[start + SEALED_CHUNK : start + 2 * SEALED_CHUNK],
-        kept.envelope[start : start + SEALED_CHUNK],
+    (
+        kept.envelope[start : start + SEALED_CHUNK_BYTES],
+        kept.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
+    ) = (
+        kept.envelope[start + SEALED_CHUNK_BYTES : start + 2 * SEALED_CHUNK_BYTES],
+        kept.envelope[start : start + SEALED_CHUNK_BYTES],
     )
     with pytest.raises(RemoteError, match="not authentic"):
         kept.reader().read(0, 1)

@@ -9,7 +9,7 @@ import pytest
 from appliance.common.errors import RemoteError
 from appliance.crypto.envelope.header import parse_header
 from appliance.crypto.envelope.keys import PrivateKey
-from appliance.crypto.envelope.seal import content_key_of, open_envelope, open_under_key, seal_content
+from appliance.crypto.envelope.seal import open_envelope, open_under_key, seal_content, unwrap_content_key
 from tests.vectors.make_envelopes import recipient
 
 CASES: dict[str, Any] = json.loads((Path(__file__).parents[3] / "vectors" / "envelopes.json").read_text())
@@ -38,7 +38,7 @@ def test_the_same_parts_make_the_same_bytes(case: dict[str, str]) -> None:
     envelope, payload = bytes.fromhex(case["envelope"]), bytes.fromhex(case["payload"])
     header = parse_header(envelope)
     assert (header.term, header.round) == (CASES["term"], CASES["round"])
-    content_key = content_key_of(header, KEYS[case["key"]]) if case["key"] in KEYS else ROUND_KEY
+    content_key = unwrap_content_key(header, KEYS[case["key"]]) if case["key"] in KEYS else ROUND_KEY
     assert seal_content([payload[:5], payload[5:]], content_key, header) == envelope
 
 

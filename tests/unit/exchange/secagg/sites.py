@@ -9,25 +9,25 @@ import msgspec
 import numpy as np
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Arrays, serialise
-from appliance.common.ids import Digest, NodeName, digest_of
+from appliance.aggregation.serialization import Arrays, serialize
+from appliance.common.ids import Digest, NodeName, compute_digest
 from appliance.common.model_metadata import GlobalModel, MaskedSum, ModelLayout, RoundKind, TensorLayout
 from appliance.common.settings import Aggregation, Privacy
-from appliance.common.study import FirstModel, Study
-from appliance.exchange.secagg.jobs import MOST, SecAggJobs
+from appliance.common.study import InitialModel, Study
+from appliance.exchange.secagg.jobs import MAX_SAMPLES_KEY, SecAggJobs
 from appliance.exchange.secagg.masking import MaskAgreement
 from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.protocol.secagg_messages import Cohort, UnmaskShares
 from appliance.rounds.plan import RoundPlan
-from appliance.storage.files import open_folder
+from appliance.storage.files import prepare_directory
 from appliance.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.storage.temp_files import SpoolFile
 
 SUM = Privacy(exchange="sum")
 LAYOUT: ModelLayout = (TensorLayout("bias", "F32", (3,)), TensorLayout("weight", "F32", (3, 40_000)))
 ROUND = 4
-NO_BASE = digest_of(b"")
+NO_BASE = compute_digest(b"")
 
 
 def agreed(
@@ -39,9 +39,9 @@ def agreed(
     found = {name: MaskAgreement(name, roster, threshold, secrets.token_bytes) for name in names}
     for name, asking in found.items():
         for member in asking.missing:
-            answer = found[member].answer(name, asking.key)
+            answer = found[member].handle_keys(name, asking.advertisement)
             assert answer is not None
-            asking.take(member, answer)
+            asking.handle_share(member, answer)
     return found
 
 
@@ -50,17 +50,17 @@ class Site:
 
     def __init__(self, folder: Path, base: bytes) -> None:
         self.models, self.updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
-        open_folder(folder / "arriving")
+        prepare_directory(folder / "arriving")
         self.work = SecAggJobs(self.models, self.updates, partial(SpoolFile, folder / "arriving"))
         self.locks = ShareStore(folder / "locks")
         self.models.put(base)
 
     def keep(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
         """Have a finished update."""
-        with self.updates.weights.arriving() as file:
+        with self.updates.weights.open_incoming() as file:
             file.write(weights)
-            digest = file.keep()
-        self.updates.keep(PendingUpdate(secrets.token_bytes(16), "loans", ROUND, base, samples, counts), digest)
+            digest = file.commit()
+        self.updates.save(PendingUpdate(secrets.token_bytes(16), "loans", ROUND, base, samples, counts), digest)
 
 
 class Sites:
@@ -77,28 +77,28 @@ class Sites:
         columns: int = 0,
     ) -> None:
         self.before = weights_of(0)
-        content = serialise(self.before, LAYOUT, {MOST: str(most_samples)})
-        self.base = digest_of(content)
+        content = serialize(self.before, LAYOUT, {MAX_SAMPLES_KEY: str(most_samples)})
+        self.base = compute_digest(content)
         self.sites = {f"node{number}": Site(folder / str(number), content) for number in range(count)}
         study = Study("loans", aggregation=aggregation, privacy=SUM)
         head = GlobalModel("loans", 3, ROUND - 1, 1, "node0", self.base, None, count, count, 1, 0.0)
-        self.agenda = RoundPlan(study, FirstModel(self.base, classes=2, columns=columns), head, ROUND, kind)
+        self.agenda = RoundPlan(study, InitialModel(self.base, classes=2, columns=columns), head, ROUND, kind)
 
     def train(self, updates: Mapping[NodeName, tuple[Arrays, int]], counts: Mapping[NodeName, bytes]) -> None:
         """Have each site finish an update."""
         untold = Counts.none(2).encode()
         for name, (weights, samples) in updates.items():
-            self.sites[name].keep(serialise(weights, LAYOUT), samples, self.base, counts.get(name, untold))
+            self.sites[name].keep(serialize(weights, LAYOUT), samples, self.base, counts.get(name, untold))
 
     def lock(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
         """Agree, mask, add up, and store the sum everywhere."""
         self.agreements = agreed(members, list(self.sites), threshold, self.base)
         for name, agreement in self.agreements.items():
-            held = tuple(agreement.held[member] for member in agreement.roster.members)
-            self.sites[name].locks.keep(CohortSecrets(agreement.id, ROUND, agreement.lock, held))
+            held = tuple(agreement.shares[member] for member in agreement.cohort.members)
+            self.sites[name].locks.save(CohortSecrets(agreement.cohort_id, ROUND, agreement.seed, held))
         self.masked = {name: self._mask(name) for name in sorted(members)}
-        roster = self.agreements["node0"].roster
-        digests = {site.work.add(self.masked) for site in self.sites.values()}
+        roster = self.agreements["node0"].cohort
+        digests = {site.work.sum_masked(self.masked) for site in self.sites.values()}
         [digest] = digests
         names = roster.members, roster.holders
         return MaskedSum("loans", ROUND, 1, "node0", self.base, roster.id, digest, *names, len(self.sites))
@@ -112,10 +112,10 @@ class Sites:
         """Return the locks, if these holders can put them together."""
         opening = SeedRecovery(locked, threshold)
         for holder in holders:
-            held = self.sites[holder].locks.claim(locked.round, locked.roster, locked.base)
+            held = self.sites[holder].locks.release_for_unmasking(locked.round, locked.roster, locked.base)
             assert held is not None
-            opening.take(holder, UnmaskShares(locked.roster, held.lock, held.shares, bytes(32)))
-        found = opening.locks()
+            opening.add_shares(holder, UnmaskShares(locked.roster, held.lock, held.shares, bytes(32)))
+        found = opening.seeds()
         return None if found is None else list(found)
 
     def settings(self, **changes: object) -> RoundPlan:
@@ -131,7 +131,7 @@ def weights_of(seed: int, spread: float = 0.1) -> Arrays:
 
 def held_of(agreement: MaskAgreement) -> CohortSecrets:
     """Return what a node keeps of an agreement."""
-    shares = tuple(agreement.held[member] for member in agreement.roster.members)
+    shares = tuple(agreement.shares[member] for member in agreement.cohort.members)
     return msgspec.convert(
-        msgspec.to_builtins(CohortSecrets(agreement.id, ROUND, agreement.lock, shares)), CohortSecrets
+        msgspec.to_builtins(CohortSecrets(agreement.cohort_id, ROUND, agreement.seed, shares)), CohortSecrets
     )

@@ -9,7 +9,7 @@ from appliance.common.ids import Monotonic
 from appliance.common.settings import Privacy
 from appliance.exchange.secagg.aggregator import SecAggCollector
 from appliance.protocol.messages import Participation, UpdateReady
-from appliance.rounds.members import Attendance
+from appliance.rounds.members import RoundParticipation
 from tests.unit.rounds.entries import agenda, chair, model
 
 NOW, DEADLINE = Monotonic(0.0), Monotonic(60.0)
@@ -20,24 +20,24 @@ class Round:
     """Four sites, of which all but node3 have finished. ``sites``: of an earlier sum on the same model."""
 
     def __init__(self, sites: tuple[str, ...] | None = None) -> None:
-        study = dataclasses.replace(agenda(model(0), privacy=Privacy("sum")), sites=sites)
+        study = dataclasses.replace(agenda(model(0), privacy=Privacy("sum")), required_cohort=sites)
         leader = chair(4)
-        self.electorate = leader.electorate
+        self.electorate = leader.membership
         self.electorate.study = study.study
         self.electorate.set_live(self.electorate.members)
-        self.attendance = Attendance(study, NOW, DEADLINE)
+        self.attendance = RoundParticipation(study, NOW, DEADLINE)
         self.gathering = SecAggCollector(study, leader)
         for site in QUICK:
-            self.attendance.hear(site, UpdateReady(1, 1))
+            self.attendance.record_status(site, UpdateReady(1, 1))
 
     def name_sites(self, now: Monotonic = NOW) -> None:
-        self.gathering.look(self.attendance, now)
-        assert self.gathering.roster is not None
-        assert self.gathering.roster.members == QUICK
+        self.gathering.poll(self.attendance, now)
+        assert self.gathering.cohort is not None
+        assert self.gathering.cohort.members == QUICK
 
     @property
     def missing(self) -> dict[str, Absence]:
-        return self.gathering.missing(self.attendance)
+        return self.gathering.missing_members(self.attendance)
 
 
 def test_a_site_that_still_trains_at_the_deadline_is_late() -> None:
@@ -49,9 +49,9 @@ def test_a_site_that_still_trains_at_the_deadline_is_late() -> None:
 @pytest.mark.parametrize("why", ["approval", "trainer", "hours"])
 def test_a_site_that_becomes_able_while_the_others_mask_is_not_late(why: Absence) -> None:
     round_ = Round()
-    round_.attendance.hear("node3", Participation(1, 1, absence=why))
+    round_.attendance.record_status("node3", Participation(1, 1, absence=why))
     round_.name_sites()
-    round_.attendance.hear("node3", Participation(1, 1))
+    round_.attendance.record_status("node3", Participation(1, 1))
     assert round_.missing == {"node3": why}
 
 
@@ -65,6 +65,6 @@ def test_a_site_that_comes_back_while_the_others_mask_is_not_late() -> None:
 
 def test_a_site_that_an_earlier_sum_keeps_out_is_not_late() -> None:
     round_ = Round(sites=QUICK)
-    round_.attendance.hear("node3", UpdateReady(1, 1))
+    round_.attendance.record_status("node3", UpdateReady(1, 1))
     round_.name_sites()
     assert round_.missing == {"node3": "repeated"}

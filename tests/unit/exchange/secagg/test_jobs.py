@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from appliance.aggregation import wide_integers
 from appliance.aggregation.column_statistics import ColumnSums
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.serialization import Arrays, parse, serialise
+from appliance.aggregation.serialization import Arrays, parse, serialize
 from appliance.common.errors import ApplianceError, OperatorError
-from appliance.common.model_metadata import MOST_SAMPLES
+from appliance.common.model_metadata import MAX_SAMPLES
 from appliance.common.settings import Aggregation
-from appliance.exchange.secagg.jobs import MOST, InvalidSumError, most_samples_of
+from appliance.exchange.secagg.jobs import MAX_SAMPLES_KEY, InvalidSumError, read_max_samples
 from appliance.exchange.secagg.masking import Masks
 from tests.unit.exchange.secagg.sites import LAYOUT, ROUND, Sites, weights_of
 
@@ -41,16 +41,18 @@ def test_the_sum_gives_the_mean_whoever_dies_after_it(tmp_path: Path, dead: tupl
     locked = sites.lock(sorted(trained), threshold=3)
     locks = sites.unlock(locked, [name for name in sorted(trained) if name not in dead], threshold=3)
     assert locks is not None
-    opened = [site.work.open(locked, locks, sites.agenda) for site in sites.sites.values()]
+    opened = [site.work.unmask(locked, locks, sites.agenda) for site in sites.sites.values()]
     assert len({each.digest for each in opened}) == 1, "every member finds the same bytes"
-    assert opened[0].samples == sum(map(coarse, SAMPLES.values())) == 768 + 8 + 384 + 256 + 768
-    model = sites.sites["node0"].models.need(opened[0].digest, "it")
+    assert opened[0].samples == sum(map(round_down_count, SAMPLES.values())) == 768 + 8 + 384 + 256 + 768
+    model = sites.sites["node0"].models.require(opened[0].digest, "it")
     for name, values in parse(model, LAYOUT).items():
-        exact = sum(weights[name].astype(np.float64) * coarse(samples) for weights, samples in trained.values())
+        exact = sum(
+            weights[name].astype(np.float64) * round_down_count(samples) for weights, samples in trained.values()
+        )
         assert np.abs(values - exact / opened[0].samples).max() < 2e-7
-    assert most_samples_of(model) == 1000, "the next round has the same scale"
+    assert read_max_samples(model) == 1000, "the next round has the same scale"
     whole = sum((Counts.none(2).parsed(each) for each in told.values()), start=Counts.none(2))
-    assert opened[0].judged == whole.metrics()
+    assert opened[0].metrics == whole.metrics()
 
 
 @pytest.mark.parametrize(("spread", "warns"), [(0.1, False), (100.0, True)])
@@ -76,8 +78,8 @@ def test_a_server_optimizer_goes_on_from_the_sum(tmp_path: Path) -> None:
     locked = sites.lock(sorted(trained))
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
-    opened = sites.sites["node1"].work.open(locked, locks, sites.agenda)
-    model = sites.sites["node1"].models.need(opened.digest, "it")
+    opened = sites.sites["node1"].work.unmask(locked, locks, sites.agenda)
+    model = sites.sites["node1"].models.require(opened.digest, "it")
     assert b"aggregation.second/weight" in model[:1000]
 
 
@@ -86,12 +88,12 @@ def test_garbage_is_found_and_makes_no_model(tmp_path: Path) -> None:
     sites.train(trained, {})
     locked = sites.lock(sorted(trained))
     spoilt = {**sites.masked, "node2": memoryview(bytes(len(sites.masked["node2"])))}
-    digests = {site.work.add(spoilt) for site in sites.sites.values()}
+    digests = {site.work.sum_masked(spoilt) for site in sites.sites.values()}
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
     for site in sites.sites.values():
         with pytest.raises(InvalidSumError):
-            site.work.open(replace(locked, digest=next(iter(digests))), locks, sites.agenda)
+            site.work.unmask(replace(locked, digest=next(iter(digests))), locks, sites.agenda)
 
 
 @pytest.mark.parametrize("length", [0, 7, 4000])
@@ -103,7 +105,7 @@ def test_a_leader_that_commits_something_else_than_a_sum_is_found(tmp_path: Path
     assert locks is not None
     site = sites.sites["node0"]
     with pytest.raises(InvalidSumError, match="another length"):
-        site.work.open(replace(locked, digest=site.models.put(bytes(length))), locks, sites.agenda)
+        site.work.unmask(replace(locked, digest=site.models.put(bytes(length))), locks, sites.agenda)
 
 
 def test_a_huge_step_hidden_behind_few_samples_is_found(tmp_path: Path) -> None:
@@ -114,11 +116,11 @@ def test_a_huge_step_hidden_behind_few_samples_is_found(tmp_path: Path) -> None:
     code = np.frombuffer(sites.masked["node1"], "<u4").copy()
     code[-5:-4] += np.uint32(2**30)  # as a site does that masks another number than an update has
     changed = {**sites.masked, "node1": memoryview(code.tobytes())}
-    digests = {site.work.add(changed) for site in sites.sites.values()}
+    digests = {site.work.sum_masked(changed) for site in sites.sites.values()}
     locks = sites.unlock(locked, sorted(trained))
     assert locks is not None
     with pytest.raises(InvalidSumError, match="further from the base"):
-        sites.sites["node0"].work.open(replace(locked, digest=digests.pop()), locks, sites.agenda)
+        sites.sites["node0"].work.unmask(replace(locked, digest=digests.pop()), locks, sites.agenda)
 
 
 def test_a_masked_update_is_noise_to_the_leader(tmp_path: Path) -> None:
@@ -127,7 +129,7 @@ def test_a_masked_update_is_noise_to_the_leader(tmp_path: Path) -> None:
     sites.train(dict.fromkeys(sites.sites, (sites.before, 100)), {})  # nothing was learned: a vector of zeros
     sites.lock(sorted(sites.sites))
     for name, masked in sites.masked.items():
-        numbers = Masks(subtracted=[sites.agreements[name].lock]).over(np.frombuffer(masked, "<u4"))
+        numbers = Masks(subtracted=[sites.agreements[name].seed]).apply(np.frombuffer(masked, "<u4"))
         ones = int(np.unpackbits(numbers.view(np.uint8)).sum())
         assert abs(ones / (numbers.size * 32) - 0.5) < 0.002
 
@@ -142,19 +144,19 @@ def test_an_update_of_another_round_is_not_masked(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("most_samples", "largest", "scale"),
-    [(MOST_SAMPLES, 1024, 10_000), (5000, 1024, 5000), (5000, 3 * 2**35, 5000), (10**6, 1023, 1000)],
+    [(MAX_SAMPLES, 1024, 10_000), (5000, 1024, 5000), (5000, 3 * 2**35, 5000), (10**6, 1023, 1000)],
 )
 def test_the_first_round_finds_the_scale(tmp_path: Path, most_samples: int, largest: int, scale: int) -> None:
     sites = Sites(tmp_path, 3, kind="describe", aggregation=Aggregation(most_samples=most_samples))
-    nothing = serialise({}, ())
+    nothing = serialize({}, ())
     for name, samples in {"node0": 1000, "node1": largest, "node2": 7}.items():
         sites.sites[name].keep(nothing, samples, sites.base, b"")
     locked = sites.lock(sorted(sites.sites))
     locks = sites.unlock(locked, sorted(sites.sites))
     assert locks is not None
-    opened = sites.sites["node0"].work.open(locked, locks, sites.agenda)
-    assert most_samples_of(sites.sites["node0"].models.need(opened.digest, "it")) == scale
-    assert opened.samples == 768 + 6 + coarse(largest)
+    opened = sites.sites["node0"].work.unmask(locked, locks, sites.agenda)
+    assert read_max_samples(sites.sites["node0"].models.require(opened.digest, "it")) == scale
+    assert opened.samples == 768 + 6 + round_down_count(largest)
 
 
 def test_a_site_masks_nothing_that_another_ones_row_count_would_round_away(tmp_path: Path) -> None:
@@ -166,13 +168,13 @@ def test_a_site_masks_nothing_that_another_ones_row_count_would_round_away(tmp_p
 
 def test_the_scale_is_in_the_models_digest() -> None:
     """A leader can't say a coarser one, which would round small sites to 0 and leave a large one alone in the sum."""
-    fine, coarse = (serialise(weights_of(0), LAYOUT, {MOST: str(most)}) for most in (1000, 10**9))
-    assert (most_samples_of(fine), most_samples_of(coarse)) == (1000, 10**9)
+    fine, coarse = (serialize(weights_of(0), LAYOUT, {MAX_SAMPLES_KEY: str(most)}) for most in (1000, 10**9))
+    assert (read_max_samples(fine), read_max_samples(coarse)) == (1000, 10**9)
     assert fine != coarse
 
 
 def test_sums_of_columns_come_out_as_they_would_be_added() -> None:
     tables = [np.random.default_rng(seed).normal(-50, 1e6, (40, 3)) for seed in range(3)]
-    told = [ColumnSums.of(table) for table in tables]
-    added = np.stack([wide_integers.split(each.encode()) for each in told]).sum(0, np.uint32)
-    assert ColumnSums.summed(added, 3) == told[0] + told[1] + told[2]
+    told = [ColumnSums.from_table(table) for table in tables]
+    added = np.stack([wide_integers.to_digits(each.encode()) for each in told]).sum(0, np.uint32)
+    assert ColumnSums.from_digit_sums(added, 3) == told[0] + told[1] + told[2]

@@ -52,24 +52,26 @@ class Page:
 
     def __init__(self, sites: Sites) -> None:
         self.found = sites.agreements
-        self.roster = self.found["node0"].roster
+        self.roster = self.found["node0"].cohort
         names = ["cluster", "leader", "term", "study", "study_digest", "round", "attempt", "base"]
         names += ["voters", "members", "holders"]
         content = packed({"type": "Roster"} | {name: getattr(self.roster, name) for name in names})
         self.id = hashlib.sha256(b"p2pfl-node/roster/1\0" + content).digest()
         self.answers: dict[tuple[str, str], Any] = {
-            (a, b): self.found[a].answer(b, self.found[b].key) for a, b in permutations(ROWS, 2)
+            (a, b): self.found[a].handle_keys(b, self.found[b].advertisement) for a, b in permutations(ROWS, 2)
         }
-        self.answers |= {(a, "node4"): self.found[a].answer("node4", self.found["node4"].key) for a in ROWS}
+        self.answers |= {
+            (a, "node4"): self.found[a].handle_keys("node4", self.found["node4"].advertisement) for a in ROWS
+        }
 
     def kem(self, a: str, b: str) -> tuple[bytes, bytes]:
         """The secret that a made for b; b's ML-KEM key and a's ciphertext."""
         ciphertext = self.answers[a, b].kem
-        return self.found[b]._kem.decapsulate(ciphertext), self.found[b].key.kem_key + ciphertext
+        return self.found[b]._kem_key.decapsulate(ciphertext), self.found[b].advertisement.kem_key + ciphertext
 
     def key(self, label: bytes, a: str, b: str, *kems: tuple[bytes, bytes]) -> bytes:
-        publics = [self.found[name].key.public_key for name in (a, b)]
-        shared = self.found[a]._private.exchange(X25519PublicKey.from_public_bytes(publics[1]))
+        publics = [self.found[name].advertisement.public_key for name in (a, b)]
+        shared = self.found[a]._private_key.exchange(X25519PublicKey.from_public_bytes(publics[1]))
         names = b"".join(struct.pack(">H", len(name)) + name.encode() for name in (a, b))
         info = label + b"\0" + self.id + names + b"".join(publics) + b"".join(seen for _, seen in kems)
         return hkdf(shared + b"".join(secret for secret, _ in kems), info)
@@ -89,7 +91,7 @@ def test_what_a_member_sends_opens_as_the_page_says(sites: Sites) -> None:
     step = (2**31 - 1) // len(ROWS) / 8
     for place, (me, rows) in enumerate(ROWS.items()):
         numbers = np.frombuffer(sites.masked[me], "<u4")
-        numbers = numbers - stream(page.found[me].lock, len(numbers))
+        numbers = numbers - stream(page.found[me].seed, len(numbers))
         for peer in ROWS.keys() - {me}:
             low, high = sorted((me, peer))
             key = page.key(b"p2pfl-node/sum-mask/1", low, high, page.kem(low, high), page.kem(high, low))
@@ -104,7 +106,7 @@ def test_what_a_member_sends_opens_as_the_page_says(sites: Sites) -> None:
 
 
 def test_three_holders_put_a_lock_together_as_the_page_says(sites: Sites) -> None:
-    page, lock = Page(sites), sites.agreements["node2"].lock
+    page, lock = Page(sites), sites.agreements["node2"].seed
     shares = {}
     for holder in ("node0", "node1", "node4"):
         key = page.key(b"p2pfl-node/sum-share/1", "node2", holder, page.kem("node2", holder))

@@ -3,7 +3,7 @@
 import msgspec
 
 from appliance.common.model_metadata import MaskedSum
-from appliance.exchange.secagg.masking import CHECK_BYTES, check_of
+from appliance.exchange.secagg.masking import COMMITMENT_BYTES, seed_commitment
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.protocol.secagg_messages import UnmaskShares
 from tests.unit.exchange.secagg.sites import agreed, held_of
@@ -17,61 +17,61 @@ def opening(
 ) -> tuple[SeedRecovery, dict[str, UnmaskShares], list[bytes]]:
     """``sought``: by how many shares a lock is sought, if they were dealt for another number."""
     found = agreed(FIVE, FIVE, threshold)
-    locked = MaskedSum("loans", 4, 1, "node0", D, found["node0"].id, D, tuple(FIVE), tuple(FIVE), 5)
+    locked = MaskedSum("loans", 4, 1, "node0", D, found["node0"].cohort_id, D, tuple(FIVE), tuple(FIVE), 5)
     unlocks = {
-        name: UnmaskShares(locked.roster, each.lock, held_of(each).shares, bytes(32)) for name, each in found.items()
+        name: UnmaskShares(locked.roster, each.seed, held_of(each).shares, bytes(32)) for name, each in found.items()
     }
-    return SeedRecovery(locked, sought or threshold), unlocks, [found[name].lock for name in FIVE]
+    return SeedRecovery(locked, sought or threshold), unlocks, [found[name].seed for name in FIVE]
 
 
 def test_any_majority_opens_and_a_minority_does_not() -> None:
     found, unlocks, locks = opening()
     for name in ("node1", "node4"):
-        found.take(name, unlocks[name])
-    assert found.locks() is None
-    found.take("node2", unlocks["node2"])
-    assert found.locks() == locks
+        found.add_shares(name, unlocks[name])
+    assert found.seeds() is None
+    found.add_shares("node2", unlocks["node2"])
+    assert found.seeds() == locks
 
 
 def test_a_sum_whose_locks_fewer_can_open_is_opened_by_them() -> None:
     """An earlier version has committed it, and two of five sites were lost before it was opened."""
     found, unlocks, locks = opening(threshold=3, sought=4)
     for name in ("node1", "node2", "node4"):
-        found.take(name, unlocks[name])
-    assert found.locks() == locks
+        found.add_shares(name, unlocks[name])
+    assert found.seeds() == locks
 
 
 def test_false_shares_are_left_out_and_their_holder_is_named() -> None:
     found, unlocks, locks = opening()
     true = unlocks["node0"].shares[4]
-    lies = (*unlocks["node0"].shares[:4], true[:CHECK_BYTES] + bytes(66))
-    found.take("node0", msgspec.structs.replace(unlocks["node0"], shares=lies))
+    lies = (*unlocks["node0"].shares[:4], true[:COMMITMENT_BYTES] + bytes(66))
+    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], shares=lies))
     for name in ("node1", "node2", "node3"):
-        found.take(name, unlocks[name])
-    assert found.locks() == locks
-    assert found.liars == {"node0"}
+        found.add_shares(name, unlocks[name])
+    assert found.seeds() == locks
+    assert found.faulty_holders == {"node0"}
 
 
 def test_a_member_can_not_tell_another_lock_than_it_dealt() -> None:
     found, unlocks, locks = opening()
-    found.take("node0", msgspec.structs.replace(unlocks["node0"], lock=bytes(32)))
+    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], lock=bytes(32)))
     for name in ("node1", "node2"):
-        found.take(name, unlocks[name])
-    assert found.locks() == locks
+        found.add_shares(name, unlocks[name])
+    assert found.seeds() == locks
 
 
 def test_a_member_can_not_tell_another_lock_though_its_own_share_agrees() -> None:
     found, unlocks, locks = opening()
     false, true = bytes(32), unlocks["node0"].shares[0]
-    shares = (check_of(false) + true[CHECK_BYTES:], *unlocks["node0"].shares[1:])
-    found.take("node0", msgspec.structs.replace(unlocks["node0"], lock=false, shares=shares))
+    shares = (seed_commitment(false) + true[COMMITMENT_BYTES:], *unlocks["node0"].shares[1:])
+    found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], lock=false, shares=shares))
     for name in ("node1", "node2", "node3"):
-        found.take(name, unlocks[name])
-    assert found.locks() == locks
+        found.add_shares(name, unlocks[name])
+    assert found.seeds() == locks
 
 
 def test_a_strangers_word_counts_nothing() -> None:
     found, unlocks, _ = opening()
     for name in ("node7", "node8", "node9"):
-        found.take(name, unlocks["node0"])
-    assert found.locks() is None
+        found.add_shares(name, unlocks["node0"])
+    assert found.seeds() is None

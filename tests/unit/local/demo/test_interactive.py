@@ -14,8 +14,8 @@ import pytest_asyncio
 
 from appliance.local.cluster import LocalCluster
 from appliance.local.demo import interactive
-from appliance.local.demo.interactive import Keeper, front, has_display, invitation
-from appliance.operator.console import DEMO_MARK
+from appliance.local.demo.interactive import NodeSupervisor, has_display, serve_console, startup_message
+from appliance.operator.console import DEMO_META_TAG
 from appliance.operator.views import Status
 from tests.ports import free_ports
 from tests.unit.operator.fake import STATUS, FakeNode, served
@@ -65,13 +65,13 @@ def said() -> list[str]:
 
 
 @pytest.fixture
-def keeper(processes: list[Process], said: list[str]) -> Keeper:
-    return Keeper(LocalCluster(cast(Any, processes)), said.append)
+def keeper(processes: list[Process], said: list[str]) -> NodeSupervisor:
+    return NodeSupervisor(LocalCluster(cast(Any, processes)), said.append)
 
 
 @pytest_asyncio.fixture
 async def page(
-    keeper: Keeper, processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    keeper: NodeSupervisor, processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """Return a client of the front. Two nodes answer; the others seem to be starting."""
     monkeypatch.setattr(interactive, "PORT", free_ports())
@@ -83,7 +83,7 @@ async def page(
             node.state = msgspec.structs.replace(STATUS, node=process.name)
             process.config.operator.port = await process.api.enter_async_context(served(node, tmp_path / process.name))
             stack.push_async_callback(process.api.aclose)
-        address = await stack.enter_async_context(front(keeper))
+        address = await stack.enter_async_context(serve_console(keeper))
         yield await stack.enter_async_context(aiohttp.ClientSession(address))
 
 
@@ -96,7 +96,7 @@ async def _next_status(events: aiohttp.StreamReader) -> Any:
 
 async def test_the_page_has_the_button(page: aiohttp.ClientSession) -> None:
     async with page.get("/") as answer:
-        assert DEMO_MARK in await answer.read()
+        assert DEMO_META_TAG in await answer.read()
     async with page.get("/console.js") as answer:
         assert answer.ok
 
@@ -142,11 +142,11 @@ async def test_a_visitor_can_kill_two_of_five_and_no_third(
 
 
 async def test_a_dead_node_comes_back_by_itself(
-    keeper: Keeper, processes: list[Process], monkeypatch: pytest.MonkeyPatch
+    keeper: NodeSupervisor, processes: list[Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(interactive, "BACK_AFTER_S", 0.2)
-    monkeypatch.setattr(interactive, "LOOK_EVERY_S", 0.01)
-    keeping = asyncio.create_task(keeper.keep())
+    monkeypatch.setattr(interactive, "RESTART_DELAY_S", 0.2)
+    monkeypatch.setattr(interactive, "POLL_INTERVAL_S", 0.01)
+    keeping = asyncio.create_task(keeper.supervise())
     for starts in (1, 2):
         processes[3].kill()
         await asyncio.sleep(0.1)
@@ -156,13 +156,13 @@ async def test_a_dead_node_comes_back_by_itself(
         processes[3].started.clear()
     keeping.cancel()
     assert [process.starts for process in processes] == [0, 0, 0, 2, 0]
-    assert keeper.living()[-1].name == "node3", "the page asks those first that have run for longer"
+    assert keeper.running_nodes()[-1].name == "node3", "the page asks those first that have run for longer"
 
 
 def test_the_invitation_names_the_way_from_the_users_own_machine() -> None:
     address = "http://127.0.0.1:7070"
-    assert "ssh" not in invitation(address, {})
-    assert "ssh -L 7070:127.0.0.1:7070 10.0.0.5\n" in invitation(
+    assert "ssh" not in startup_message(address, {})
+    assert "ssh -L 7070:127.0.0.1:7070 10.0.0.5\n" in startup_message(
         address, {"SSH_CONNECTION": "10.0.0.9 5000 10.0.0.5 22"}
     )
 

@@ -1,8 +1,8 @@
 """Rotation: turns are told apart, counted, and judged for fairness."""
 
-from appliance.local.experiment.leader_rotation import Turn, result_of, turns_of, up_to_period
-from appliance.local.experiment.result import Spans
-from appliance.node.monitoring.history import Election
+from appliance.local.experiment.leader_rotation import Tenure, build_result, extract_tenures, first_full_periods
+from appliance.local.experiment.result import GanttChart
+from appliance.node.monitoring.history import RoleChange
 from tests.unit.operator.entries import entry
 
 NODES = ["node0", "node1", "node2", "node3", "node4"]
@@ -10,22 +10,22 @@ NODES = ["node0", "node1", "node2", "node3", "node4"]
 
 def test_turns_are_from_election_to_resignation() -> None:
     changes = [
-        Election(9.0, 2, "node1", "candidate", "leader"),
-        Election(1.0, 0, "node0", "follower", "candidate"),
-        Election(1.5, 1, "node0", "candidate", "leader"),
-        Election(9.1, 2, "node0", "leader", "follower"),
-        Election(3.0, 1, "node2", "candidate", "follower"),
+        RoleChange(9.0, 2, "node1", "candidate", "leader"),
+        RoleChange(1.0, 0, "node0", "follower", "candidate"),
+        RoleChange(1.5, 1, "node0", "candidate", "leader"),
+        RoleChange(9.1, 2, "node0", "leader", "follower"),
+        RoleChange(3.0, 1, "node2", "candidate", "follower"),
     ]
-    assert turns_of(changes) == [Turn("node0", 1, 1.5, 9.1), Turn("node1", 2, 9.0, None)]
+    assert extract_tenures(changes) == [Tenure("node0", 1, 1.5, 9.1), Tenure("node1", 2, 9.0, None)]
 
 
-def _turns(order: list[int]) -> list[Turn]:
-    return [Turn(NODES[who], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, who in enumerate(order, start=1)]
+def _turns(order: list[int]) -> list[Tenure]:
+    return [Tenure(NODES[who], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, who in enumerate(order, start=1)]
 
 
 def test_seven_periods_by_turns_are_fair() -> None:
     lineage = [entry(round_, term=1 + round_ // 2) for round_ in range(6)]
-    result = result_of(_turns([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
+    result = build_result(_turns([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
     assert result.reached
     assert "7 periods, 7 resignations; each node led 1 or 2 times" in result.findings[0]
     assert "6 global models" in result.findings[1]
@@ -42,31 +42,31 @@ def test_seven_periods_by_turns_are_fair() -> None:
         "models": 2,
     }
     figure = result.figures[0]
-    assert isinstance(figure, Spans)
+    assert isinstance(figure, GanttChart)
     assert (figure.spans[1].begin, figure.spans[1].end) == (5.0, 10.0)
 
 
 def test_a_turn_cut_short_is_no_period_and_is_told() -> None:
     """As it was once on a machine of two cores and a load of 35."""
     turns = _turns([3, 0, 1, 2])
-    turns.insert(2, Turn("node4", 9, 113.0, 113.9))
-    assert [turn.is_whole for turn in turns] == [True, True, False, True, True]
-    assert up_to_period(turns, 3) == turns[:4]
-    assert up_to_period(turns, 5) == turns
-    result = result_of(turns, NODES, [], data="digits")
+    turns.insert(2, Tenure("node4", 9, 113.0, 113.9))
+    assert [turn.is_full_period for turn in turns] == [True, True, False, True, True]
+    assert first_full_periods(turns, 3) == turns[:4]
+    assert first_full_periods(turns, 5) == turns
+    result = build_result(turns, NODES, [], data="digits")
     assert "4 periods, 4 resignations, and 1 turn cut short by an election that nobody asked for;" in result.findings[0]
     assert result.settings["periods"] == 4
     assert [row["is_whole"] for row in result.rows] == ["yes", "yes", "no", "yes", "yes"]
 
 
 def test_more_than_twice_a_share_is_unfair() -> None:
-    unfair = result_of(_turns([0, 1] * 10), NODES, [], data="digits")
+    unfair = build_result(_turns([0, 1] * 10), NODES, [], data="digits")
     assert unfair.findings[0].startswith("NOT fair: a node led 10 of 20")
     assert not unfair.reached
-    assert result_of(_turns([0, 1, 2, 0, 1, 3, 0, 1, 4, 0]), NODES, [], data="digits").reached
+    assert build_result(_turns([0, 1, 2, 0, 1, 3, 0, 1, 4, 0]), NODES, [], data="digits").reached
 
 
 def test_a_few_periods_that_each_have_another_leader_are_fair() -> None:
-    result = result_of(_turns([2, 0]), NODES, [], data="digits")
+    result = build_result(_turns([2, 0]), NODES, [], data="digits")
     assert result.reached
     assert "each node led 0 or 1 times, nobody more than once" in result.findings[0]

@@ -11,7 +11,17 @@ from rich.console import Console
 
 from appliance.common.errors import OperatorError
 from appliance.local.experiment import plots, report
-from appliance.local.experiment.result import Bins, Cell, Chart, Histogram, Line, ReportTable, Result, Span, Spans
+from appliance.local.experiment.result import (
+    Cell,
+    Chart,
+    GanttChart,
+    Histogram,
+    HistogramSeries,
+    Line,
+    ReportTable,
+    Result,
+    Span,
+)
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 CIRCUMSTANCES: dict[str, Cell] = {"version": "0.1.0", "cores": 2}
@@ -41,15 +51,15 @@ RESULT = Result(
             title="Bars",
             x_label="s",
             y_label="kills",
-            series=[Bins("a", [0.5, 0.61, 0.65], 0.1), Bins("b", [1.0], 0.25)],
+            series=[HistogramSeries("a", [0.5, 0.61, 0.65], 0.1), HistogramSeries("b", [1.0], 0.25)],
         ),
-        Spans(name="spans", title="Spans", x_label="s", rows=["node0", "node1"], spans=[Span("node1", 0.0, 5.0)]),
+        GanttChart(name="spans", title="Spans", x_label="s", rows=["node0", "node1"], spans=[Span("node1", 0.0, 5.0)]),
     ],
 )
 
 
 def test_json_holds_all_that_was_measured_and_how() -> None:
-    content = json.loads(report.encoded(RESULT, CIRCUMSTANCES, NOW))
+    content = json.loads(report.to_json(RESULT, CIRCUMSTANCES, NOW))
     assert content["experiment"] == "table1"
     assert content["at"] == "2026-01-02T03:04:05+00:00"
     assert content["measured"] == RESULT.rows
@@ -59,12 +69,12 @@ def test_json_holds_all_that_was_measured_and_how() -> None:
 
 
 def test_csv_is_read_again_as_it_was() -> None:
-    rows = list(csv.DictReader(io.StringIO(report.comma_separated(RESULT))))
+    rows = list(csv.DictReader(io.StringIO(report.to_csv(RESULT))))
     assert rows == [{"seed": "0", "model": "a|b", "loss": "0.25"}, {"seed": "1", "model": 'c"d', "loss": ""}]
 
 
 def test_the_report_stands_by_itself() -> None:
-    assert report.markdown(RESULT, CIRCUMSTANCES, NOW, ["lines.png", "lines.svg"]) == (
+    assert report.to_markdown(RESULT, CIRCUMSTANCES, NOW, ["lines.png", "lines.svg"]) == (
         "# Table I\n\n"
         "- The aggregated model has 96.20%; paper: 96.04%.\n\n"
         "**Means**\n\n"
@@ -82,7 +92,7 @@ def test_the_report_stands_by_itself() -> None:
 
 
 def test_without_matplotlib_one_sentence_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plots, "are_possible", lambda: False)
+    monkeypatch.setattr(plots, "is_available", lambda: False)
     files = report.write(RESULT, tmp_path, CIRCUMSTANCES, NOW)
     assert {file.name for file in files} == {file.name for file in tmp_path.iterdir()}
     assert {file.name for file in files} == {"table1.json", "table1.csv", "table1.md"}
@@ -110,7 +120,7 @@ def test_what_is_shown_is_plain_text_of_80_columns(tmp_path: Path) -> None:
 def test_a_folder_that_cannot_be_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(OperatorError, match=r"file/results: can't be made \(Not a directory\); .* --out"):
-        report.prepare(tmp_path / "file" / "results")
+        report.create_output_dir(tmp_path / "file" / "results")
     with pytest.raises(OperatorError, match=r"missing: can't be written \(No such file or directory\); .* --out"):
         report.write(RESULT, tmp_path / "missing", CIRCUMSTANCES, NOW)
 

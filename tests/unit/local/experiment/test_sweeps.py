@@ -1,17 +1,17 @@
 """Kills and learning rates: what is said of them is what was measured."""
 
 from appliance.local.experiment import failover, learning_rate
-from appliance.local.experiment.failover import Kill
+from appliance.local.experiment.failover import FailoverSample
 from appliance.local.experiment.learning_rate import Trial
 from appliance.local.experiment.result import Chart
 from appliance.operator.views import UpdateView
 from tests.unit.operator.entries import entry
 
-KILLS = [Kill(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]
+KILLS = [FailoverSample(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]
 
 
 def test_kills_are_summed_up_beside_the_papers_twenty_seconds() -> None:
-    result = failover.result_of(KILLS, [], data="mnist", seed=3)
+    result = failover.build_result(KILLS, [], data="mnist", seed=3)
     assert result.reached
     assert result.findings[0] == (
         "A new leader after 0.95 s (median of 10 kills; 90 % within 1.30 s, worst 1.40 s); paper: 20 s."
@@ -21,7 +21,7 @@ def test_kills_are_summed_up_beside_the_papers_twenty_seconds() -> None:
 
 
 def test_two_leaders_in_a_term_are_told_and_nothing_is_reached() -> None:
-    result = failover.result_of(KILLS, ["term 3 has the leaders ['a', 'b']"], data="mnist", seed=3)
+    result = failover.build_result(KILLS, ["term 3 has the leaders ['a', 'b']"], data="mnist", seed=3)
     assert not result.reached
     assert "term 3 has the leaders" in result.findings[2]
 
@@ -34,7 +34,7 @@ def _trial(rate: float, *accuracies: float, diverged: bool = False) -> Trial:
 
 def test_the_best_rate_is_told_and_a_diverged_one_leaves_a_gap() -> None:
     trials = [_trial(1e-5, 0.2, 0.3), _trial(1e-3, 0.9, 0.95), _trial(1e-2, 0.93, 0.94), _trial(1.0, diverged=True)]
-    result = learning_rate.result_of(trials, 2, 1, is_mnist=True)
+    result = learning_rate.build_result(trials, 2, 1, is_mnist=True)
     assert result.reached
     assert "is 95.00%, at learning rate 0.001; the least loss 0.0500" in result.findings[0]
     assert "30.00% at 1e-05, diverged at 1" in result.findings[1]
@@ -51,6 +51,6 @@ def test_the_best_rate_is_told_and_a_diverged_one_leaves_a_gap() -> None:
 
 
 def test_a_best_rate_at_an_end_of_the_sweep_shows_no_optimum() -> None:
-    result = learning_rate.result_of([_trial(1e-5, 0.2), _trial(1e-3, 0.9)], 1, 1, is_mnist=False)
+    result = learning_rate.build_result([_trial(1e-5, 0.2), _trial(1e-3, 0.9)], 1, 1, is_mnist=False)
     assert not result.reached
     assert "NOT shown" in result.findings[1]

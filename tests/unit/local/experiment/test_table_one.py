@@ -4,7 +4,7 @@ import pytest
 
 from appliance.local.experiment.result import Chart
 from appliance.local.experiment.runner import NODES
-from appliance.local.experiment.table_one import DIGITS, MNIST, Run, Settings, result_of
+from appliance.local.experiment.table_one import DIGITS, MNIST, Run, Settings, build_result
 from appliance.operator.views import UpdateView
 from tests.unit.operator.entries import entry
 
@@ -21,7 +21,7 @@ GOOD = [
 
 
 def test_the_mean_over_seeds_stands_beside_the_papers_figures() -> None:
-    result = result_of(GOOD, MNIST, is_mnist=True)
+    result = build_result(GOOD, MNIST, is_mnist=True)
     assert result.reached
     assert "96.30% (mean of 2 seeds, from 96.20% to 96.40%); paper: 96.04%" in result.findings[0]
     assert "1.90 points more" in result.findings[1]
@@ -45,17 +45,17 @@ def test_the_mean_over_seeds_stands_beside_the_papers_figures() -> None:
     ],
 )
 def test_an_aim_that_is_missed_is_called_missed(locals_: tuple[float, ...], aggregated: float) -> None:
-    result = result_of([run(0, locals_, aggregated)], MNIST, is_mnist=True)
+    result = build_result([run(0, locals_, aggregated)], MNIST, is_mnist=True)
     assert not result.reached
     assert result.findings[-1].endswith("is NOT reached.")
 
 
 def test_the_papers_own_figures_reach_the_aim() -> None:
-    assert result_of([run(0, (0.9474, 0.9489, 0.9423, 0.9441, 0.9458), 0.9604)], MNIST, is_mnist=True).reached
+    assert build_result([run(0, (0.9474, 0.9489, 0.9423, 0.9441, 0.9458), 0.9604)], MNIST, is_mnist=True).reached
 
 
 def test_digits_are_never_passed_off_as_mnist() -> None:
-    result = result_of(GOOD, DIGITS, is_mnist=False)
+    result = build_result(GOOD, DIGITS, is_mnist=False)
     assert any("not MNIST" in finding for finding in result.findings)
     assert not any("aim" in finding for finding in result.findings)
     chart = result.figures[0]
@@ -65,7 +65,7 @@ def test_digits_are_never_passed_off_as_mnist() -> None:
 
 
 def test_every_measurement_is_a_row() -> None:
-    result = result_of(GOOD, MNIST, is_mnist=True)
+    result = build_result(GOOD, MNIST, is_mnist=True)
     assert len(result.rows) == 2 * 7
     assert result.rows[1] == {"seed": 0, "model": "node0", "samples": 10_000, "accuracy": 0.942, "loss": 0.2}
 

@@ -1,8 +1,8 @@
 """Table II: each change belongs to the step of the paper that it is part of."""
 
-from appliance.local.experiment.table_two import result_of, steps_of
+from appliance.local.experiment.table_two import build_result, label_steps
 from appliance.local.timeline import Timeline
-from appliance.node.monitoring.history import Election
+from appliance.node.monitoring.history import RoleChange
 
 NODES = ["node0", "node1", "node2"]
 
@@ -11,7 +11,7 @@ def timeline(*changes: tuple[float, int, str, str, str]) -> Timeline:
     """Return the timeline of (second, term, node, before, after), as the nodes themselves tell it."""
     made = Timeline(NODES, 0.0)
     for at, term, node, before, after in changes:
-        made.add_elections(node, [Election(at, term, node, before, after)])
+        made.add_elections(node, [RoleChange(at, term, node, before, after)])
     return made
 
 
@@ -27,7 +27,7 @@ HANDED_OVER = (
 
 
 def test_the_papers_steps_are_named() -> None:
-    steps = steps_of(timeline(*ELECTED, *HANDED_OVER).rows())
+    steps = label_steps(timeline(*ELECTED, *HANDED_OVER).rows())
     assert [(step.name, "".join(step.row.states.values())) for step in steps] == [
         ("start", "FFF"),
         ("election", "FCF"),
@@ -40,12 +40,12 @@ def test_the_papers_steps_are_named() -> None:
 
 def test_a_candidate_that_gives_way_belongs_to_the_same_step() -> None:
     rival = (1.05, 1, "node0", "follower", "candidate"), (1.15, 1, "node0", "candidate", "follower")
-    names = [step.name for step in steps_of(timeline(*ELECTED, *rival).rows())]
+    names = [step.name for step in label_steps(timeline(*ELECTED, *rival).rows())]
     assert names == ["start", *["election"] * 4]
 
 
 def test_the_sequence_is_reached_and_timed() -> None:
-    result = result_of(timeline(*ELECTED, *HANDED_OVER).rows(), data="digits")
+    result = build_result(timeline(*ELECTED, *HANDED_OVER).rows(), data="digits")
     assert result.reached
     assert "node1 is elected; when it resigns, node2 is elected" in result.findings[0]
     assert "0.20 s" in result.findings[1]
@@ -55,10 +55,10 @@ def test_the_sequence_is_reached_and_timed() -> None:
 
 
 def test_without_another_leader_it_is_not_reached() -> None:
-    result = result_of(timeline(*ELECTED).rows(), data="digits")
+    result = build_result(timeline(*ELECTED).rows(), data="digits")
     assert not result.reached
     assert result.findings[0].startswith("NOT")
 
 
 def test_with_two_leaders_at_the_end_it_is_not_reached() -> None:
-    assert not result_of(timeline(*ELECTED, HANDED_OVER[0], HANDED_OVER[2]).rows(), data="digits").reached
+    assert not build_result(timeline(*ELECTED, HANDED_OVER[0], HANDED_OVER[2]).rows(), data="digits").reached

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.clock import system_clock
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.common.study import Study
 from appliance.site.work import WorkOrder
 from appliance.trainer.approvals import Approvals
@@ -40,7 +40,9 @@ class Process:
     def read(self, study: Study) -> None:
         self.has_read.append(study.name)
         trainer = Trainer(study.training, Sums(samples(120), samples(40, 1)))
-        self.meanwhile.has_read(study, LocalModel(trainer, study, self.folder, save_s=0, clock=system_clock))
+        self.meanwhile.on_study_loaded(
+            study, LocalModel(trainer, study, self.folder, save_interval_s=0, clock=system_clock)
+        )
 
     def waits_for_comparison(self, study: Study = STUDY) -> None:
         """Leave a study whose rounds have ended before this site was done."""
@@ -54,9 +56,9 @@ def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process
         monkeypatch.setattr(background, name, seconds)
     process = Process(tmp_path)
     with process.node:
-        process.meanwhile.begin()
+        process.meanwhile.start()
         yield process
-        assert process.meanwhile.end()
+        assert process.meanwhile.stop()
 
 
 def test_what_a_study_left_over_is_done_once_the_cluster_is_idle(process: Process) -> None:
@@ -91,7 +93,7 @@ def test_no_time_for_itself(process: Process, why: str) -> None:
         process.approvals.remove(STUDY)
     if why == "a first model":  # no study trains yet; who wants to start one waits for it
         process.node.assign(WorkOrder("first", 0, None, Study("other")))
-        until(lambda: process.node.desk.present, "the node needs something")
+        until(lambda: process.node.desk.current, "the node needs something")
     process.node.spare(
         studies=None if why == "unknown" else {STUDY.name: STUDY.digest},
         may_train=why != "hours",
@@ -110,9 +112,9 @@ def test_what_was_learned_for_a_deleted_study_is_removed(process: Process) -> No
         process.files.put(LocalModelRecord(study, model=process.files.put_model(study.name, b"weights")))
     process.node.spare(studies=None)
     assert not process.left.wait(0.5), "a node that has no leader may not know it yet"
-    assert process.files.studies().keys() == {STUDY.name, "kept"}
+    assert process.files.records().keys() == {STUDY.name, "kept"}
     process.node.spare(studies={"kept": kept.digest})
     until(lambda: process.files.get(STUDY.name) is None, "it is removed")
-    assert process.files.studies().keys() == {"kept"}
+    assert process.files.records().keys() == {"kept"}
     assert [path.name for path in sorted((process.folder / "own").iterdir())] == ["kept.json", "kept.safetensors"]
-    assert digest_of(b"weights") == process.files.studies()["kept"].model
+    assert compute_digest(b"weights") == process.files.records()["kept"].model

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, fitted, offset_of
+from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, fit_offset, fit_weights
 
 
 def _rows(count: int, seed: int, knows: float = 1.0) -> tuple[Tensor, Tensor]:
@@ -24,9 +24,9 @@ def test_the_answer_is_the_mean_of_probabilities() -> None:
     alone, common = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
     part = EnsembleWeights(0.25, [0.5, -0.5])
     wanted = 0.25 * alone.softmax(1) + 0.75 * (common + torch.tensor([0.5, -0.5])).softmax(1)
-    assert torch.allclose(part.answer(alone, common).exp(), wanted)
+    assert torch.allclose(part.combine(alone, common).exp(), wanted)
     for share, only in ((0.0, common), (1.0, alone)):
-        assert torch.allclose(EnsembleWeights(share, [0.0, 0.0]).answer(alone, common).exp(), only.softmax(1))
+        assert torch.allclose(EnsembleWeights(share, [0.0, 0.0]).combine(alone, common).exp(), only.softmax(1))
 
 
 @pytest.mark.parametrize("rows", [20, 60, 2000])
@@ -35,25 +35,25 @@ def test_a_common_model_that_says_the_contrary_costs_next_to_nothing(rows: int) 
     costs = []
     for seed in range(20):
         alone, targets = _rows(rows, seed)
-        part = fitted(alone, -3 * alone, targets, torch.zeros(2))
+        part = fit_weights(alone, -3 * alone, targets, torch.zeros(2))
         new, truth = _rows(5000, 100 + seed)
-        costs.append(_loss(part.answer(new, -3 * new), truth) - _loss(new, truth))
+        costs.append(_loss(part.combine(new, -3 * new), truth) - _loss(new, truth))
     assert sum(costs) / len(costs) < 0.02
 
 
 def test_a_few_rows_hardly_move_the_share_and_many_decide() -> None:
     alone, targets = _rows(4, 0)
     useless, many = torch.zeros(4, 2), _rows(4000, 1)
-    assert 0.2 <= fitted(alone, useless, targets, torch.zeros(2)).share <= 0.6
-    assert fitted(many[0], torch.zeros(4000, 2), many[1], torch.zeros(2)).share > 0.9
-    assert fitted(torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
+    assert 0.2 <= fit_weights(alone, useless, targets, torch.zeros(2)).share <= 0.6
+    assert fit_weights(many[0], torch.zeros(4000, 2), many[1], torch.zeros(2)).share > 0.9
+    assert fit_weights(torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
 
 
 def test_the_common_model_expects_each_class_as_often_as_the_site_has_it() -> None:
     outputs, targets = _rows(3000, 2)
     is_kept = (targets == 0) | (torch.arange(3000) % 20 == 0)  # this site hardly ever sees the second class
     outputs, targets = outputs[is_kept], targets[is_kept]
-    offset = offset_of(outputs, targets)
+    offset = fit_offset(outputs, targets)
     said = (outputs + offset).softmax(1).mean(0)
     assert said[1] == pytest.approx(float(targets.float().mean()), abs=0.002)
     assert _loss(outputs + offset, targets) < _loss(outputs, targets) - 0.05
@@ -61,6 +61,6 @@ def test_the_common_model_expects_each_class_as_often_as_the_site_has_it() -> No
 
 def test_a_class_that_a_site_never_has_stays_possible() -> None:
     outputs = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
-    offset = offset_of(outputs, torch.arange(200) % 2)
+    offset = fit_offset(outputs, torch.arange(200) % 2)
     assert offset.isfinite().all()
     assert 0 < (outputs + offset).softmax(1)[:, 2].mean() < 0.02

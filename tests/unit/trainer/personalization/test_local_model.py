@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from appliance.common.clock import system_clock
-from appliance.common.ids import Digest, digest_of
+from appliance.common.ids import Digest, compute_digest
 from appliance.common.model_metadata import Gain
 from appliance.common.settings import Rounds, Training
 from appliance.common.study import Study
@@ -67,7 +67,7 @@ class Site:
     def __init__(self, folder: Path, task: Task | None = None, save_s: float = 0.0) -> None:
         self.task = task or Sums(samples(120), samples(40, 1))
         self.trainer = Trainer(STUDY.training, self.task)
-        self.own = LocalModel(self.trainer, STUDY, folder, save_s=save_s, clock=system_clock)
+        self.own = LocalModel(self.trainer, STUDY, folder, save_interval_s=save_s, clock=system_clock)
         self.folder = LocalModelStore(folder)
         self.models: dict[Digest, bytes] = {}
         self.told: list[Gain] = []
@@ -78,13 +78,13 @@ class Site:
         made = Trainer(Training(learning_rate=0.02, seed=seed), kind(samples(400, 2, kind), samples(40, 3, kind)))
         trained = made.train(made.initial_model(), round=1, stop=Event())
         assert trained is not None
-        digest = digest_of(trained.weights)
+        digest = compute_digest(trained.weights)
         self.models[digest] = trained.weights
-        self.own.saw(digest)
+        self.own.enqueue(digest)
         return digest
 
     def work(self, stop: Event | None = None) -> LocalModelRecord | None:
-        self.own.work(stop or Event(), self.models.get, self.told.append)
+        self.own.run(stop or Event(), self.models.get, self.told.append)
         return self.folder.get(STUDY.name)
 
 
@@ -106,7 +106,7 @@ def test_a_site_trains_alone_and_compares_each_common_model(tmp_path: Path) -> N
     own = site.work()
     assert own is not None
     assert own.parts.keys() == {first}
-    assert digest_of((tmp_path / "own" / "sums.safetensors").read_bytes()) == own.model
+    assert compute_digest((tmp_path / "own" / "sums.safetensors").read_bytes()) == own.model
     [gain] = site.told
     assert gain.model == first
     assert gain.alone is not None
@@ -156,7 +156,7 @@ def test_a_site_with_too_little_says_so_and_answers_with_the_common_model(tmp_pa
     assert own is not None
     assert (own.model, own.why, own.parts) == (None, why, {})
     [gain] = site.told
-    assert (gain.why, gain.alone, gain.own, gain.answer) == (why, None, None, gain.together)
+    assert (gain.why, gain.alone, gain.own, gain.effective_metrics) == (why, None, None, gain.together)
 
 
 class Broken(Sums):
@@ -186,7 +186,7 @@ def test_what_fails_is_a_sentence_and_not_tried_again(tmp_path: Path) -> None:
 
 def test_what_has_ended_its_process_twice_is_not_tried_a_third_time(tmp_path: Path) -> None:
     for _ in range(2):
-        assert LocalModelStore(tmp_path).begins(STUDY.name) < 2  # and then it died
+        assert LocalModelStore(tmp_path).begin_attempt(STUDY.name) < 2  # and then it died
     site = Site(tmp_path)
     site.common()
     own = site.work()

@@ -10,7 +10,7 @@ from torch.optim import SGD
 from appliance.common.settings import Privacy, Rounds, Training
 from appliance.common.study import Study
 from appliance.trainer.privacy.account_setup import open_account
-from appliance.trainer.privacy.ledger import Account
+from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
 
@@ -43,7 +43,7 @@ def study(name: str = "points", epsilon: float | None = 8.0, last: int | None = 
     return Study(name, training=TRAINING, rounds=Rounds(last=last), privacy=Privacy(epsilon=epsilon))
 
 
-def account(folder: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> Account:
+def account(folder: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> PrivacyAccount:
     opened = open_account(folder, "points", limit, study(**settings), task or Points(points()))
     assert opened is not None
     return opened

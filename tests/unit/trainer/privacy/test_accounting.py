@@ -13,13 +13,13 @@ from dp_accounting.pld import PLDAccountant
 from msgspec.structs import replace
 
 from appliance.trainer.privacy.accounting import (
-    COLUMNS,
-    JUDGING,
+    COLUMNS_FRACTION,
+    EVALUATION_FRACTION,
     PrivacyPlan,
     PrivacySpent,
-    epsilon_of,
-    plan_of,
-    whole_noise,
+    calibrate_plan,
+    compute_epsilon,
+    full_budget_sigma,
 )
 from tests.unit.trainer.privacy.points import study
 
@@ -50,49 +50,51 @@ def by_opacus(*studies: PrivacySpent) -> float:
     ],
 )
 def test_the_ledger_agrees_with_the_accountant_of_opacus(studies: tuple[PrivacySpent, ...]) -> None:
-    ours, theirs = epsilon_of(studies), by_opacus(*studies)
+    ours, theirs = compute_epsilon(studies), by_opacus(*studies)
     assert ours == pytest.approx(theirs, rel=0.02)
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 8.0, 500.0])
 def test_a_plan_spends_its_budget_by_the_last_round_and_no_more(epsilon: float) -> None:
     wanted = study(epsilon=epsilon, last=20)
-    plan = plan_of(wanted, whole_noise(wanted), rows=400, cases=100)
+    plan = calibrate_plan(wanted, full_budget_sigma(wanted), train_size=400, validation_size=100)
     assert (plan.steps, plan.rate, plan.rounds) == (20, 0.05, 20)
-    everything = PrivacySpent(plan).with_more(rounds=20, share=COLUMNS + JUDGING)
+    everything = PrivacySpent(plan).with_charge(rounds=20, fraction=COLUMNS_FRACTION + EVALUATION_FRACTION)
     assert everything is not None
-    assert everything.with_more(rounds=1) is None
-    assert everything.with_more(share=0.01) is None
-    assert epsilon_of((everything,)) <= epsilon
-    assert epsilon_of((everything,)) > 0.97 * epsilon or epsilon == 500, "more noise than needed would cost accuracy"
-    assert epsilon_of((PrivacySpent(plan, 10),)) < epsilon_of((everything,))
+    assert everything.with_charge(rounds=1) is None
+    assert everything.with_charge(fraction=0.01) is None
+    assert compute_epsilon((everything,)) <= epsilon
+    assert compute_epsilon((everything,)) > 0.97 * epsilon or epsilon == 500, (
+        "more noise than needed would cost accuracy"
+    )
+    assert compute_epsilon((PrivacySpent(plan, 10),)) < compute_epsilon((everything,))
 
 
 def test_a_study_that_only_judges_has_the_budget_for_that() -> None:
     wanted = replace(study(epsilon=3.0, last=0), initial="study:points")
-    plan = plan_of(wanted, whole_noise(wanted), rows=400, cases=100)
-    judged = PrivacySpent(plan).with_more(share=plan.judging)
+    plan = calibrate_plan(wanted, full_budget_sigma(wanted), train_size=400, validation_size=100)
+    judged = PrivacySpent(plan).with_charge(fraction=plan.evaluation_fraction)
     assert judged is not None
-    assert 0.97 * 3 < epsilon_of((judged,)) <= 3
-    assert judged.with_more(share=plan.judging) is None
-    assert judged.with_more(rounds=1) is None
+    assert 0.97 * 3 < compute_epsilon((judged,)) <= 3
+    assert judged.with_charge(fraction=plan.evaluation_fraction) is None
+    assert judged.with_charge(rounds=1) is None
 
 
 def test_epsilon_is_about_one_row_more_or_less() -> None:
     """As ``dp-accounting`` defines it. What was spent when such a row moved others counts as another content."""
     wanted = study(epsilon=3.0, last=10)
-    everything = PrivacySpent(plan_of(wanted, whole_noise(wanted), rows=1600, cases=400)).with_more(
-        10, COLUMNS + JUDGING
-    )
+    everything = PrivacySpent(
+        calibrate_plan(wanted, full_budget_sigma(wanted), train_size=1600, validation_size=400)
+    ).with_charge(10, COLUMNS_FRACTION + EVALUATION_FRACTION)
     assert everything is not None
     plan = everything.plan
     found = {}
     for relation in (NeighboringRelation.ADD_OR_REMOVE_ONE, NeighboringRelation.REPLACE_ONE):
         accountant = PLDAccountant(relation, 1e-3)
-        accountant.compose(GaussianDpEvent(plan.noise_of(everything.shares)))
+        accountant.compose(GaussianDpEvent(plan.sigma_for(everything.shares)))
         step = PoissonSampledDpEvent(plan.rate, GaussianDpEvent(plan.noise))
         accountant.compose(SelfComposedDpEvent(step, plan.rounds * plan.steps))
         found[relation] = accountant.get_epsilon(plan.delta)
-    assert epsilon_of((everything,)) == pytest.approx(found[NeighboringRelation.ADD_OR_REMOVE_ONE], rel=0.02)
-    assert epsilon_of((), (everything,)) == pytest.approx(found[NeighboringRelation.REPLACE_ONE], rel=0.02)
+    assert compute_epsilon((everything,)) == pytest.approx(found[NeighboringRelation.ADD_OR_REMOVE_ONE], rel=0.02)
+    assert compute_epsilon((), (everything,)) == pytest.approx(found[NeighboringRelation.REPLACE_ONE], rel=0.02)
     assert found[NeighboringRelation.ADD_OR_REMOVE_ONE] <= 3 < found[NeighboringRelation.REPLACE_ONE]

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.dp_sgd import LONGEST, DpSgdLoop, PerSampleClipper
+from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, DpSgdLoop, PerSampleClipper
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.shared_tensors import Network
 from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
@@ -30,14 +30,14 @@ def moved_to_canary(features: Tensor, noise: float) -> list[float]:
     nn.init.zeros_(layer.weight)
     task = Points(features, layer)
     network = Network(task, 0)
-    base = network.content()
+    base = network.to_bytes()
     paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), chance=SecureRandom())
     fitting = DpSgdLoop(task, network, TRAINING, 1, paid)
     found = []
     for _ in range(TRIALS):
         network.load(base)
         list(fitting.run())
-        of_canary = network.tensors()["weight"][:, -1]
+        of_canary = network.shared_tensors()["weight"][:, -1]
         found.append(float(of_canary[1] - of_canary[0]))
     return found
 
@@ -118,8 +118,8 @@ def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> N
     features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
     task = Points(features, module)
     shortened = PerSampleClipper(task, Network(task, 0))
-    total, losses = shortened.sum(features, task.training.targets)  # type: ignore[attr-defined]
-    assert shortened._is_quick is is_quick
+    total, losses = shortened.clip_and_sum(features, task.training.targets)  # type: ignore[attr-defined]
+    assert shortened._use_ghost_clipping is is_quick
     wanted = [torch.zeros_like(parameter) for parameter in module.parameters()]
     for row, target in zip(features, task.training.targets, strict=True):  # type: ignore[attr-defined]
         loss = nn.functional.cross_entropy(module(row.unsqueeze(0)), target.unsqueeze(0))
@@ -127,7 +127,7 @@ def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> N
         length = math.sqrt(sum(float(gradient.square().sum()) for gradient in found if gradient is not None))
         for part, gradient in zip(wanted, found, strict=True):
             if gradient is not None:
-                part.add_(gradient * (LONGEST / max(length, LONGEST)))
+                part.add_(gradient * (MAX_GRAD_NORM / max(length, MAX_GRAD_NORM)))
     for part, found_part in zip(wanted, total, strict=True):
         torch.testing.assert_close(found_part, part, rtol=1e-3, atol=1e-5)
     assert losses.shape == (12,)
@@ -135,24 +135,24 @@ def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> N
 
 def test_a_row_without_a_finite_gradient_counts_for_nothing() -> None:
     features = points(5)
-    whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).sum(
+    whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).clip_and_sum(
         *next(task.training.batches([torch.arange(4)]))
     )
     features[4] = torch.inf
-    spoilt, _ = PerSampleClipper(task, Network(task, 0)).sum(*next(task.training.batches([torch.arange(5)])))
+    spoilt, _ = PerSampleClipper(task, Network(task, 0)).clip_and_sum(*next(task.training.batches([torch.arange(5)])))
     for one, other in zip(whole, spoilt, strict=True):
         torch.testing.assert_close(one, other)
 
 
 def test_chance_takes_each_row_as_often_as_it_should() -> None:
     chance = SecureRandom()
-    taken = [chance.some(1000, 0.02) for _ in range(1000)]
+    taken = [chance.poisson_sample(1000, 0.02) for _ in range(1000)]
     assert all((np.diff(places) > 0).all() for places in taken)
     counts = np.bincount(np.concatenate(taken), minlength=1000)
     assert len(counts) == 1000
     assert counts.mean() == pytest.approx(20, abs=0.9), "six standard deviations"
     assert counts.var() == pytest.approx(19.6, rel=0.3)
-    assert chance.some(5, 1.0).tolist() == [0, 1, 2, 3, 4]
+    assert chance.poisson_sample(5, 1.0).tolist() == [0, 1, 2, 3, 4]
     numbers = chance.normal(100_001)
     assert abs(numbers.mean()) < 0.02
     assert numbers.std() == pytest.approx(1, abs=0.02)

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 from appliance.common.errors import PrivacyError, StateError
-from appliance.common.ids import digest_of
+from appliance.common.ids import compute_digest
 from appliance.trainer.checkpoint import TrainingState
-from appliance.trainer.privacy.accounting import epsilon_of
-from appliance.trainer.privacy.ledger import _DEALT_ONCE, LedgerEntry
+from appliance.trainer.privacy.accounting import compute_epsilon
+from appliance.trainer.privacy.ledger import _STABLE_SPENT_KEY, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
 from tests.unit.trainer.privacy.points import account, study, trainer
 
@@ -38,8 +38,8 @@ def test_what_leaves_the_trainer_is_written_before_and_counted_once(tmp_path: Pa
     assert written(tmp_path)["points"].spent.rounds == 0
     first, states = train(here)
     entry = written(tmp_path)["points"]
-    assert (entry.spent.rounds, entry.handed_in) == (1, digest_of(first.weights))
-    assert 0 < here.epsilon == epsilon_of((entry.spent,)) < 8
+    assert (entry.spent.rounds, entry.handed_in) == (1, compute_digest(first.weights))
+    assert 0 < here.epsilon == compute_epsilon((entry.spent,)) < 8
 
     # After a restart the same update is asked for again: its last state brings the same bytes, and costs nothing.
     again = trainer(tmp_path)
@@ -115,7 +115,7 @@ def test_version_0_1_can_read_it(tmp_path: Path) -> None:
 
 def told(entry: LedgerEntry) -> dict[str, bytes]:
     """Return the answers that version 0.1 would know."""
-    return {question: answer for question, answer in entry.answers.items() if question != _DEALT_ONCE}
+    return {question: answer for question, answer in entry.answers.items() if question != _STABLE_SPENT_KEY}
 
 
 def test_what_an_earlier_version_has_spent_counts_for_more_and_what_is_new_exactly(tmp_path: Path) -> None:
@@ -133,6 +133,6 @@ def test_what_an_earlier_version_has_spent_counts_for_more_and_what_is_new_exact
     corrected = again.epsilon
     train(again, round_=2)
     entry = written(tmp_path)["points"]
-    assert (entry.exact.rounds, entry.spent.rounds) == (1, 2)
-    assert corrected < again.epsilon < epsilon_of((), (entry.spent,)) + exact
+    assert (entry.stable_spent.rounds, entry.spent.rounds) == (1, 2)
+    assert corrected < again.epsilon < compute_epsilon((), (entry.spent,)) + exact
     assert trainer(tmp_path, last=3).epsilon == again.epsilon

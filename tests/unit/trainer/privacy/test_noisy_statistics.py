@@ -13,7 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, TaskSettings
 from appliance.trainer.privacy.account_setup import open_account
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.noisy_statistics import described, tells_quality
+from appliance.trainer.privacy.noisy_statistics import can_report_evaluation, private_column_sums
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import tabular
 from appliance.trainer.task import Samples
@@ -34,10 +34,10 @@ def plan(rows: int, whole: float = 1.4) -> PrivacyPlan:
 def test_quality_is_told_with_noise_and_without_classes(tmp_path: Path) -> None:
     here = trainer(tmp_path, Points(points(5000)))
     model = here.initial_model()
-    exact, told = here.evaluate(model), here.judge(model)
+    exact, told = here.evaluate(model), here.evaluate_shared(model)
     assert (here.classes, here.metrics, told.classes) == (0, (), 0)
     assert told == Counts.parse(told.encode(), 0), "a node takes it"
-    assert told == here.judge(model), "the same question has the same answer"
+    assert told == here.evaluate_shared(model), "the same question has the same answer"
     noisy = told.metrics()
     assert noisy is not None
     assert noisy.accuracy == pytest.approx(exact.accuracy, abs=0.03)
@@ -49,9 +49,9 @@ def test_quality_is_told_with_noise_and_without_classes(tmp_path: Path) -> None:
 
 def test_a_site_with_few_rows_tells_nothing_of_them(tmp_path: Path) -> None:
     here = trainer(tmp_path, Points(points(50)), epsilon=1.0)
-    assert here.judge(here.initial_model()) == Counts.none(0)
-    assert not tells_quality(plan(100))
-    assert tells_quality(plan(3000))
+    assert here.evaluate_shared(here.initial_model()) == Counts.none(0)
+    assert not can_report_evaluation(plan(100))
+    assert can_report_evaluation(plan(3000))
 
 
 def test_a_strange_row_changes_the_counts_by_one_at_most(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,7 +61,7 @@ def test_a_strange_row_changes_the_counts_by_one_at_most(tmp_path: Path, monkeyp
     told = []
     for name, features in (("usual", usual), ("strange", strange)):
         here = trainer(tmp_path / name, Points(features))
-        told.append(here.judge(here.initial_model()))
+        told.append(here.evaluate_shared(here.initial_model()))
     assert abs(told[0].right - told[1].right) <= 1
     assert abs(told[0].loss - told[1].loss) <= 10_000_001, "millionths: from -5 to 5"
 
@@ -72,8 +72,8 @@ def test_the_columns_of_a_table(middle: float, spread: float) -> None:
     table = random.normal(middle, spread, (20_000, 3)).astype(np.float32)
     table[::4, 1] = np.nan
     table[5] = 3e38, -3e38, np.inf
-    sums = described(table, plan(20_000), SecureRandom())
-    values, missing, means, spreads = sums.parsed(sums.encode()).pooled()
+    sums = private_column_sums(table, plan(20_000), SecureRandom())
+    values, missing, means, spreads = sums.parsed(sums.encode()).pooled_statistics()
     assert values == pytest.approx([20_000, 15_000, 20_000], abs=600)
     assert values + missing == pytest.approx([20_000] * 3, abs=600)
     assert means == pytest.approx([middle] * 3, abs=0.15 * spread)
@@ -81,15 +81,15 @@ def test_the_columns_of_a_table(middle: float, spread: float) -> None:
 
 
 def test_a_column_of_few_values_is_told_as_empty() -> None:
-    sums = described(np.full((20_000, 1), np.nan, np.float32), plan(20_000, whole=0.001), SecureRandom())
+    sums = private_column_sums(np.full((20_000, 1), np.nan, np.float32), plan(20_000, whole=0.001), SecureRandom())
     assert sums.columns == ((0, 20_000, 0, 0),)
 
 
 def test_a_column_with_known_ends_is_told_more_exactly() -> None:
     random = np.random.default_rng(3)
     table = np.column_stack([random.normal(size=2000), random.normal(40_000, 10_000, 2000)]).astype(np.float32)
-    sums = described(table, plan(2000), SecureRandom(), (0.0, 100_000.0))
-    values, missing, means, spreads = sums.parsed(sums.encode()).pooled()
+    sums = private_column_sums(table, plan(2000), SecureRandom(), (0.0, 100_000.0))
+    values, missing, means, spreads = sums.parsed(sums.encode()).pooled_statistics()
     assert (values[1], missing[1]) == (2000, 0)
     assert means[1] == pytest.approx(40_000, abs=3000)
     assert 5000 < spreads[1] < 20_000
@@ -99,7 +99,7 @@ def test_a_value_beyond_the_ends_counts_as_one_of_them(monkeypatch: pytest.Monke
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
     usual, strange = np.full((2000, 1), 5, np.float32), np.full((2000, 1), 5, np.float32)
     usual[7], strange[7] = 10, 1e30
-    told = [described(table, plan(2000), SecureRandom(), (0.0, 10.0)) for table in (usual, strange)]
+    told = [private_column_sums(table, plan(2000), SecureRandom(), (0.0, 10.0)) for table in (usual, strange)]
     assert told[0] == told[1]
 
 
@@ -119,7 +119,7 @@ class Lengths(Points):
 def test_noise_makes_no_accuracy_where_no_answer_is_right(tmp_path: Path) -> None:
     here = trainer(tmp_path, Lengths())
     for model in (here.initial_model(), here.initial_model().replace(b"\x3e", b"\x3d")):
-        metrics = here.judge(model).metrics()
+        metrics = here.evaluate_shared(model).metrics()
         assert metrics is not None
         assert (metrics.accuracy, metrics.has_accuracy) == (0, False)
         assert metrics.loss == pytest.approx(here.evaluate(model).loss, abs=0.3)

@@ -11,14 +11,14 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import layout_of, parse, serialise
+from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.model_metadata import TensorLayout
 from appliance.trainer.samples import Samples
-from appliance.trainer.tabular.boosting import grow, is_available
-from appliance.trainer.tabular.options import parse as options_of
+from appliance.trainer.tabular.boosting import fit_trees, is_available
+from appliance.trainer.tabular.options import parse_options as options_of
 from appliance.trainer.tabular.task import TabularTask
-from appliance.trainer.tabular.tree_model import trees_in
+from appliance.trainer.tabular.tree_model import load_trees
 from tests.process.waiting import until
 
 NUMBERS = 5
@@ -60,14 +60,14 @@ def task(classes: int = 2, count: int = 800, seed: int = 0, seen: int | None = N
 
 
 def grown(task: TabularTask, seed: int = 0) -> bytes:
-    content = grow(task, seed=seed, threads=1, heard=lambda: False)
+    content = fit_trees(task, seed=seed, threads=1, should_stop=lambda: False)
     assert content is not None
     return content
 
 
 def chances(content: bytes, found: NDArray[np.float32]) -> NDArray[np.float32]:
     with torch.no_grad():
-        answers: NDArray[np.float32] = trees_in(content)(torch.from_numpy(found)).softmax(1).numpy()
+        answers: NDArray[np.float32] = load_trees(content)(torch.from_numpy(found)).softmax(1).numpy()
     return answers
 
 
@@ -118,7 +118,7 @@ def thresholds(node: dict[str, Any]) -> list[float]:
 
 def test_other_rows_than_it_has_learned_from(content: bytes) -> None:
     with pytest.raises(ValueError, match="rows of 8 numbers, and not of 7"):
-        trees_in(content)(torch.zeros(1, 7))
+        load_trees(content)(torch.zeros(1, 7))
 
 
 def test_the_same_seed_gives_the_same_bytes() -> None:
@@ -129,7 +129,7 @@ def test_the_same_seed_gives_the_same_bytes() -> None:
 def test_a_program_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
     content = grown(task(5, count=150))
     monkeypatch.setitem(sys.modules, "lightgbm", None)
-    module, found = trees_in(content), torch.from_numpy(rows(300, 7))
+    module, found = load_trees(content), torch.from_numpy(rows(300, 7))
     program = torch.export.export(module, (found[:2],), dynamic_shapes=({0: torch.export.Dim("batch")},)).module()
     assert torch.equal(program(found), module(found))
 
@@ -153,7 +153,7 @@ def test_a_class_that_the_site_has_never_seen() -> None:
 def test_it_ends_at_once_when_it_is_told_to() -> None:
     about, before = task(5, 100_000), threading.active_count()
     started = time.monotonic()
-    assert grow(about, seed=0, threads=1, heard=lambda: time.monotonic() > started + 0.1) is None
+    assert fit_trees(about, seed=0, threads=1, should_stop=lambda: time.monotonic() > started + 0.1) is None
     assert time.monotonic() < started + 1
     until(lambda: threading.active_count() <= before, "the library's own step ends, and no other begins", within_s=60)
 
@@ -180,21 +180,21 @@ def test_a_site_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_trees_that_contradict_themselves(content: bytes, name: str, value: float) -> None:
-    arrays = {each: array.copy() for each, array in parse(content, layout_of(content)).items()}
+    arrays = {each: array.copy() for each, array in parse(content, read_layout(content)).items()}
     arrays[name].flat[-1] = value
     with pytest.raises(RemoteError):
-        trees_in(serialise(arrays, layout_of(content)))
+        load_trees(serialize(arrays, read_layout(content)))
 
 
 @pytest.mark.parametrize("name", ["base", "columns", "members", "sets", "thresholds", "values", "width"])
 def test_trees_that_lack_a_part_or_have_one_of_another_shape(content: bytes, name: str) -> None:
-    whole = parse(content, layout_of(content))
+    whole = parse(content, read_layout(content))
     part = whole.pop(name)
     others = [np.concatenate([part, part])[None], np.array(np.nan, np.float32)]
     for arrays in (whole, *({**whole, name: other} for other in others)):
         layout = tuple(TensorLayout(each, "F32", arrays[each].shape) for each in sorted(arrays))
         with pytest.raises(RemoteError):
-            trees_in(serialise(arrays, layout))
+            load_trees(serialize(arrays, layout))
 
 
 def test_damaged_bytes_are_refused_or_answer(content: bytes) -> None:
@@ -205,7 +205,7 @@ def test_damaged_bytes_are_refused_or_answer(content: bytes) -> None:
         damaged[random.integers(len(content))] ^= 1 << int(random.integers(8))
         end = len(content) if random.random() < 0.5 else int(random.integers(len(content)))
         try:
-            module = trees_in(bytes(damaged[:end]))
+            module = load_trees(bytes(damaged[:end]))
         except RemoteError:
             continue
         assert module(asked).shape == (10, 2)

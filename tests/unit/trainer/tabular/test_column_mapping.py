@@ -81,7 +81,7 @@ def test_a_model_is_applied_to_a_table_with_other_names(tmp_path: Path) -> None:
         assert data.path is not None
         predict(OPTIONS, model, data.path, tmp_path / "told.csv", data)
         table = Table(tmp_path / "told.csv", ["ill_yes"], [])
-        told.append(table.numbers("ill_yes"))
+        told.append(table.numeric_column("ill_yes"))
     assert np.array_equal(told[0], told[1])
     assert (tmp_path / "told.csv").read_text().splitlines()[1].startswith('"41","60,5","1","Zug","ja",')
 

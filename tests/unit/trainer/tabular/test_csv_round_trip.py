@@ -12,7 +12,7 @@ from hypothesis import strategies as some
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.table import Table
-from appliance.trainer.tabular.value_matching import plain
+from appliance.trainer.tabular.value_matching import normalize_value
 
 Quoting = Literal[0, 1, 2]
 DOUBTFUL = re.compile(r"line \d+: income has \S+: write \d+ if that is more than a thousand, else ")
@@ -70,7 +70,7 @@ def test_what_was_written_is_read(
         assert not any(re.search(r"[.,](\d{1,2}|\d{4,})$", str(income)) for income, *_ in rows)
         return
     expected = [np.nan if income is None else income for income, *_ in rows]
-    assert np.array_equal(table.numbers("income"), np.array(expected, np.float32), equal_nan=True)
+    assert np.array_equal(table.numeric_column("income"), np.array(expected, np.float32), equal_nan=True)
     for name, written in (("job", [job for _, job, _ in rows]), ("note", [note for *_, note in rows])):
-        values, places = table.texts(name)
-        assert [values[each] for each in places] == [*map(plain, written)]
+        values, places = table.categorical_column(name)
+        assert [values[each] for each in places] == [*map(normalize_value, written)]

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from appliance.trainer.tabular.holdout_split import held_out
+from appliance.trainer.tabular.holdout_split import validation_mask
 
 ROWS = 1000
 
@@ -19,9 +19,9 @@ def table(rows: int = ROWS, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
 
 def test_one_row_more_or_less_moves_no_other() -> None:
     features, labels = table()
-    whole = held_out(features, labels, 0.2, 0)
+    whole = validation_mask(features, labels, 0.2, 0)
     for place in (0, 17, ROWS - 1):
-        rest = held_out(np.delete(features, place, 0), np.delete(labels, place), 0.2, 0)
+        rest = validation_mask(np.delete(features, place, 0), np.delete(labels, place), 0.2, 0)
         gone = features[place], labels[place], bool(whole[place])
         moved = _held(features, labels, whole) - _held(np.delete(features, place, 0), np.delete(labels, place), rest)
         assert len(moved) <= 1, gone
@@ -42,27 +42,27 @@ def _held(features: np.ndarray, labels: np.ndarray, chosen: np.ndarray) -> set[t
 def test_the_order_of_the_rows_does_not_matter() -> None:
     features, labels = table()
     order = np.random.default_rng(1).permutation(ROWS)
-    assert _held(features, labels, held_out(features, labels, 0.2, 0)) == _held(
-        features[order], labels[order], held_out(features[order], labels[order], 0.2, 0)
+    assert _held(features, labels, validation_mask(features, labels, 0.2, 0)) == _held(
+        features[order], labels[order], validation_mask(features[order], labels[order], 0.2, 0)
     )
 
 
 @pytest.mark.parametrize("share", [0.05, 0.2, 0.9])
 def test_about_the_share_is_held_out_of_each_class_and_of_equal_rows(share: float) -> None:
     features, labels = table(20_000)
-    chosen = held_out(features, labels, share, 0)
+    chosen = validation_mask(features, labels, share, 0)
     for part in (labels == 0, labels == 1, features[:, 0] == 1):
         assert chosen[part].mean() == pytest.approx(share, abs=0.02)
-    assert (chosen != held_out(features, labels, share, 1)).any(), "another seed, other rows"
+    assert (chosen != validation_mask(features, labels, share, 1)).any(), "another seed, other rows"
 
 
 def test_two_rows_are_enough() -> None:
     for seed in range(50):
         for rows in (2, 3):
             features, labels = table(rows, seed)
-            assert 0 < held_out(features, labels, 0.2, 0).sum() < rows
+            assert 0 < validation_mask(features, labels, 0.2, 0).sum() < rows
 
 
 def test_it_is_the_same_on_every_machine_and_with_every_numpy() -> None:
     features = np.arange(20, dtype=np.float32).reshape(10, 2)
-    assert np.flatnonzero(held_out(features, np.zeros(10, np.uint8), 0.3, 0)).tolist() == [1, 5, 9]
+    assert np.flatnonzero(validation_mask(features, np.zeros(10, np.uint8), 0.3, 0)).tolist() == [1, 5, 9]

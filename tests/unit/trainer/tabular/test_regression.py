@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 import torch
 
-from appliance.aggregation.column_statistics import with_pooled
+from appliance.aggregation.column_statistics import with_statistics
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Aggregation, Data, Rounds, TaskSettings, Training
 from appliance.common.study import Study
 from appliance.local.simulation import Simulation
-from appliance.trainer.export import program_of
+from appliance.trainer.export import export_program
 from appliance.trainer.tabular import regression
-from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular
@@ -43,7 +43,9 @@ def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> T
 
 def trained(task: Task, epochs: int = 15) -> tuple[Trainer, bytes]:
     trainer = Trainer(Training(epochs=epochs, learning_rate=0.003, batch_size=256), task)
-    found = trainer.train(with_pooled(trainer.initial_model(), trainer.sums().pooled()), round=1, stop=Event())
+    found = trainer.train(
+        with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics()), round=1, stop=Event()
+    )
     assert found is not None
     return trainer, found.weights
 
@@ -100,7 +102,7 @@ def test_three_sites_reach_together_what_the_columns_tell(tmp_path: Path) -> Non
     with joblib.parallel_config("threading"):
         simulation = Simulation(study, sites, tmp_path)
         first, *_, last = simulation.run(12, Aggregation())
-    assert not simulation.went_back
+    assert not simulation.rollbacks
     assert first.own["R2"] < 0.2
     assert last.own["R2"] > 0.9
     assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
@@ -109,7 +111,7 @@ def test_three_sites_reach_together_what_the_columns_tell(tmp_path: Path) -> Non
 def test_an_exported_program_says_the_amount_and_its_range(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 200))
     _, model = trained(task, epochs=1)
-    program = torch.export.load(io.BytesIO(program_of(task, model, {}))).module()
+    program = torch.export.load(io.BytesIO(export_program(task, model, {}))).module()
     told, low, high = program(torch.tensor([[50.0, 5.0], [np.nan, 1.0]])).T
     assert ((low <= told) & (told <= high)).all()
     assert told.mean() > 50, "euros, not spreads"
@@ -117,7 +119,7 @@ def test_an_exported_program_says_the_amount_and_its_range(tmp_path: Path) -> No
 
 def test_the_ends_never_cross_the_mean() -> None:
     outputs = torch.tensor([[0.0, -1.0, 2.0, 100.0, 10.0], [3.0, 1.0, -1.0, 100.0, 10.0]])
-    assert regression.answers(outputs).tolist() == [[100, 90, 120], [130, 90, 130]]
+    assert regression.to_predictions(outputs).tolist() == [[100, 90, 120], [130, 90, 130]]
 
 
 def test_numbers_as_people_in_europe_write_them(tmp_path: Path) -> None:
@@ -177,5 +179,5 @@ def test_an_amount_beyond_the_range_counts_as_its_end(tmp_path: Path) -> None:
 )
 def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
     with pytest.raises(OperatorError) as problem:
-        parse(OPTIONS | options)
+        parse_options(OPTIONS | options)
     assert str(problem.value).startswith(f"task.options.{said}")

@@ -16,8 +16,8 @@ import pyarrow.parquet
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.tabular.table import Summary, Table
-from appliance.trainer.tabular.value_matching import is_unknown
+from appliance.trainer.tabular.table import ColumnSummary, Table
+from appliance.trainer.tabular.value_matching import is_missing
 
 PLAIN = "income,debt,job,paid\n41.5,12.25,clerk,yes\n-38,,Müller,no\n1200.5,3.5,,yes\n"
 INCOME, DEBT = [41.5, -38.0, 1200.5], [12.25, np.nan, 3.5]
@@ -32,13 +32,13 @@ def write(folder: Path, content: str | bytes, encoding: str = "utf-8") -> Path:
 
 def texts(table: Table, name: str) -> list[str]:
     """Return the column as the study compares it; empty is missing."""
-    values, places = table.texts(name)
-    return ["" if is_unknown(values[place]) else values[place] for place in places]
+    values, places = table.categorical_column(name)
+    return ["" if is_missing(values[place]) else values[place] for place in places]
 
 
 def refusal(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
     with pytest.raises(OperatorError) as problem:
-        [*map(Table(path, numbers, texts).texts, texts)]
+        [*map(Table(path, numbers, texts).categorical_column, texts)]
     said = str(problem.value)
     assert said.startswith(str(path))
     assert "\n" not in said
@@ -77,8 +77,8 @@ def refusal(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
 )
 def test_the_same_table_in_many_forms(tmp_path: Path, content: str, encoding: str) -> None:
     table = Table(write(tmp_path, content, encoding), ["income", "debt"], ["job"])
-    assert np.array_equal(table.numbers("debt"), np.array(DEBT, np.float32), equal_nan=True)
-    assert np.array_equal(table.numbers("income"), np.array(INCOME, np.float32))
+    assert np.array_equal(table.numeric_column("debt"), np.array(DEBT, np.float32), equal_nan=True)
+    assert np.array_equal(table.numeric_column("income"), np.array(INCOME, np.float32))
     assert texts(table, "job") == JOBS
 
 
@@ -137,10 +137,10 @@ def test_one_sentence_says_what_is_wrong_and_where(tmp_path: Path, content: str 
 def test_a_file_of_western_windows_is_read_where_it_can_be_nothing_else(tmp_path: Path) -> None:
     """A French name in a column that no study uses does no harm, and a town that the study lists is that one."""
     table = Table(write(tmp_path, "income,town,name\n1,Genève,Hélène\n2,Paris,Zoë\n", "cp1252"), ["income"], ["town"])
-    values, _ = table.texts("town", ["Genève", "Paris"])
+    values, _ = table.categorical_column("town", ["Genève", "Paris"])
     assert values == ["genève", "paris"]
     with pytest.raises(OperatorError, match=r"line 2 is not UTF-8; save the file as CSV UTF-8"):
-        table.texts("town", ["Lyon"])
+        table.categorical_column("town", ["Lyon"])
     with pytest.raises(OperatorError, match=r"line 2 is not UTF-8; save the file as CSV UTF-8"):
         Table(tmp_path / "t.csv")
 
@@ -152,12 +152,12 @@ def test_a_file_that_is_not_there(tmp_path: Path) -> None:
 
 def test_a_point_is_a_decimal_point_if_it_can_be_nothing_else(tmp_path: Path) -> None:
     table = Table(write(tmp_path, "a;b\n1.234;0.5\n"), ["a", "b"])
-    assert table.numbers("a")[0] == np.float32(1.234)
+    assert table.numeric_column("a")[0] == np.float32(1.234)
 
 
 def test_a_line_is_found_again(tmp_path: Path) -> None:
     path = write(tmp_path, 'sep=,\na,b\n1,"x\ny"\n\n2,z\n')
-    assert [Table(path).where(row) for row in (0, 1)] == [f"{path}: line 3", f"{path}: line 6"]
+    assert [Table(path).location(row) for row in (0, 1)] == [f"{path}: line 3", f"{path}: line 6"]
 
 
 # --- Parquet ----------------------------------------------------------------------------------------------------------
@@ -188,7 +188,7 @@ def test_parquet_with_other_types(parquet: Path) -> None:
     }
     table = Table(parquet, expected, ["day", "code"])
     for name, column in expected.items():
-        assert np.array_equal(table.numbers(name), np.array(column, np.float32), equal_nan=True)
+        assert np.array_equal(table.numeric_column(name), np.array(column, np.float32), equal_nan=True)
     assert texts(table, "day") == ["2026-01-31", "", "2026-02-01"]
     assert texts(table, "code") == ["2", "3.5", ""]
     assert texts(Table(parquet, [], ["new"]), "new") == ["true", "false", ""]
@@ -210,10 +210,10 @@ def test_a_summary_of_each_column(tmp_path: Path) -> None:
     table = Table(path)
     assert table.names == ["a", "a 2", "column 3", "c"]
     assert [table.summary(name) for name in table.names] == [
-        Summary(1, 3, 1.5, 2.0, 2.5),
-        Summary(1, 3),
-        Summary(4, 0),
-        Summary(2, 1),
+        ColumnSummary(1, 3, 1.5, 2.0, 2.5),
+        ColumnSummary(1, 3),
+        ColumnSummary(4, 0),
+        ColumnSummary(2, 1),
     ]
 
 
@@ -231,8 +231,8 @@ def test_a_row_longer_than_a_block_is_read(tmp_path: Path) -> None:
 
 def test_rows_without_any_value_are_left_out(tmp_path: Path) -> None:
     table = Table(write(tmp_path, "a,b\n,\n1,\n,,\n2,x\n,\n".replace(",,", ",")), ["a"])
-    assert (table.rows, table.numbers("a").tolist()) == (2, [1, 2])
-    assert [table.where(row)[-6:] for row in (0, 1)] == ["line 3", "line 5"]
+    assert (table.num_rows, table.numeric_column("a").tolist()) == (2, [1, 2])
+    assert [table.location(row)[-6:] for row in (0, 1)] == ["line 3", "line 5"]
 
 
 def test_the_time_does_not_grow_with_the_square_of_the_columns(tmp_path: Path) -> None:
@@ -248,7 +248,7 @@ def test_the_time_does_not_grow_with_the_square_of_the_columns(tmp_path: Path) -
         table = Table(path, [name.lower() for name in names], [])
     finally:
         sys.setprofile(None)
-    assert table.numbers("column7").tolist() == [1]
+    assert table.numeric_column("column7").tolist() == [1]
     assert max(calls.values()) < 10 * len(names)
 
 
@@ -264,8 +264,8 @@ def test_parquet_with_columns_that_no_study_can_use(tmp_path: Path) -> None:
     content = pa.table([*columns.values(), pa.array(["last", "one"])], [*columns, "kind"])
     pyarrow.parquet.write_table(content, path)
     table = Table(path)
-    assert (table.names, table.unread) == (["a", "kind", "kind 6"], ["list", "town", "a.b"])
-    assert np.array_equal(Table(path, ["a"], []).numbers("a"), np.array([np.nan, 1.5]), equal_nan=True)
+    assert (table.names, table.unreadable) == (["a", "kind", "kind 6"], ["list", "town", "a.b"])
+    assert np.array_equal(Table(path, ["a"], []).numeric_column("a"), np.array([np.nan, 1.5]), equal_nan=True)
     assert refusal(path, texts=("town",)) == "town is binary, and can't be read as text"
     assert refusal(path, texts=("kind",)) == "has 2 columns kind"
     table.write(tmp_path / "out.csv", {})
@@ -288,7 +288,7 @@ def test_no_thread_of_pyarrow_keeps_an_object_of_python(tmp_path: Path, end: str
     path = tmp_path / "table.csv"
     path.write_text("a,b\n" + "1,x\n" * 100 + end, encoding=encoding)
     with mock.patch.object(pyarrow.csv, "read_csv", wraps=pyarrow.csv.read_csv) as read_csv:
-        assert Table(path).rows == 100
+        assert Table(path).num_rows == 100
     assert read_csv.called
     for _, reading, parsing, _ in (call.args for call in read_csv.call_args_list):
         calls_python = parsing.invalid_row_handler is not None or reading.encoding != "utf8"

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 
-from appliance.aggregation.column_statistics import with_pooled
-from appliance.aggregation.count_rounding import coarse
+from appliance.aggregation.column_statistics import with_statistics
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.errors import OperatorError
 from appliance.common.settings import Data, Training
-from appliance.trainer.tabular.feature_encoder import Encoder, rows_of
-from appliance.trainer.tabular.options import parse
+from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.table import Table
 from appliance.trainer.tabular.task import tabular
@@ -49,10 +49,10 @@ def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> T
 def test_a_row_as_the_network_sees_it(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("income,debt,job,town,repaid\n3,NA,Smith,Zug,no\n-1,5,farmer,,yes\n5,5,NONE,Bern,yes\n,5,,ZUG,no\n")
-    options = parse(OPTIONS)
+    options = parse_options(OPTIONS)
     encoder = Encoder(options)
     encoder.pooled[2:] = torch.tensor([[1.0, 0.0, 0.0, 0.0], [2.0, 0.0, 0.0, 0.0]])
-    seen = encoder(torch.from_numpy(rows_of(Table(path, options.numbers), options)))
+    seen = encoder(torch.from_numpy(feature_matrix(Table(path, options.numbers), options)))
     assert seen.shape == (4, encoder.width) == (4, 2 * 2 + 2 + 4 + 8)
     assert seen[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "scaled; a missing one is in the middle"
     assert seen[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while nobody knows the spread"
@@ -65,29 +65,29 @@ def test_a_row_as_the_network_sees_it(tmp_path: Path) -> None:
 
 def test_the_sums_of_columns_dont_tell_how_many_rows_there_are_either(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 1000))
-    whole, part = (Trainer(Training(), task, tells_part=tells_part).sums() for tells_part in (False, True))
+    whole, part = (Trainer(Training(), task, share_subset=tells_part).column_sums() for tells_part in (False, True))
     assert {values + missing for values, missing, _, _ in whole.columns} == {len(task.training)}
-    assert {values + missing for values, missing, _, _ in part.columns} == {coarse(len(task.training))}
-    assert len(task.training) != coarse(len(task.training))
-    assert part.pooled()[2:] == pytest.approx(whole.pooled()[2:], rel=0.05)
+    assert {values + missing for values, missing, _, _ in part.columns} == {round_down_count(len(task.training))}
+    assert len(task.training) != round_down_count(len(task.training))
+    assert part.pooled_statistics()[2:] == pytest.approx(whole.pooled_statistics()[2:], rel=0.05)
 
 
 def test_a_site_learns_and_its_model_is_applied_to_a_new_file(tmp_path: Path) -> None:
     trainer = Trainer(Training(epochs=8, learning_rate=0.01), make(write(tmp_path / "t.csv", 1000)))
-    model = with_pooled(trainer.initial_model(), trainer.sums().pooled())
+    model = with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics())
     trained = trainer.train(model, round=1, stop=Event())
     assert trained is not None
     assert trainer.evaluate(trained.weights).accuracy > 0.85
     new, said = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "said.csv"
     counted = predict(OPTIONS, trained.weights, new, said)
     table = Table(said, ["repaid_no", "repaid_yes"])
-    found, places = table.texts("repaid_predicted")
+    found, places = table.categorical_column("repaid_predicted")
     assert said.read_text().splitlines()[1].startswith(f'"{new.read_text().splitlines()[1].split(",")[0]}",')
-    truth, rows = Table(new).texts("repaid")
+    truth, rows = Table(new).categorical_column("repaid")
     right = [found[place] == truth[row] for place, row in zip(places, rows, strict=True)]
     assert np.mean(right) > 0.85
     assert counted == (300, {name: sum(found[place] == name for place in places) for name in ("no", "yes")})
-    likely = np.stack([table.numbers("repaid_no"), table.numbers("repaid_yes")], axis=1)
+    likely = np.stack([table.numeric_column("repaid_no"), table.numeric_column("repaid_yes")], axis=1)
     assert np.allclose(likely.sum(1), 1, atol=1e-5)
     assert [found[place] for place in places] == [["no", "yes"][one] for one in likely.argmax(1)]
 
@@ -163,6 +163,6 @@ def test_what_does_not_fit_is_one_sentence(tmp_path: Path) -> None:
 )
 def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
     with pytest.raises(OperatorError) as problem:
-        parse(OPTIONS | options)
+        parse_options(OPTIONS | options)
     assert str(problem.value).startswith("task.options")
     assert said in str(problem.value)
