@@ -1,11 +1,11 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   ruff, mypy --strict, and the tests of the code
-# make test-stories   what the documents, the examples and the demonstrations promise, on real clusters
+# make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
-# make nightly   the long searches: histories under faults, fuzzing, code broken on purpose; about five hours on 2 cores
+# make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
 
@@ -17,7 +17,7 @@ UPSTREAM := $(VENV)/upstream
 STORIES := tests/process/stories
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
-# What runs on other Pythons. Tests in these places that import PyTorch are skipped, and pytest lists them.
+# The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_explains_itself \
@@ -34,7 +34,7 @@ help:
 
 setup: $(READY)
 
-# PyTorch first and pinned: whatever else asks for torch then finds it, and pulls in no other build of it.
+# PyTorch is installed first, so that no other package pulls in a different build of it.
 $(READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { echo "make: Python 3.11 to 3.14 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
 	@echo "setting up $(VENV) with $$($(PYTHON) --version). PyTorch for GPUs is a download of 3 GB, and takes 6 GB on the disk."
@@ -53,14 +53,14 @@ lint: $(READY)
 	$(BIN)/mypy
 	$(BIN)/mypy --strict packaging/rpm
 
-# Upstream of the consensus core, for the one test that runs it: apart from the dependencies, as it is none.
+# The optional raftos engine, for the one test that runs it. It is not a dependency, so it is installed separately.
 $(UPSTREAM)/raftos: | $(READY)
 	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6 \
-		|| echo "make: raftos 0.2.6 can't be had; the test that runs it is skipped" >&2
+		|| echo "make: raftos 0.2.6 is not available; the test that runs it is skipped" >&2
 
-# Three at once on two cores, because many of them wait for processes that they have started.
+# Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
 test: lint $(UPSTREAM)/raftos
-	$(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES)
+	$(BIN)/pytest -n 3 --dist worksteal -m "not nightly" --ignore $(STORIES) --ignore tests/process/test_numpy_sites.py
 
 test-stories: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
@@ -101,7 +101,7 @@ nightly: $(READY)
 	tests/models/check.sh
 	tests/models/check.sh large
 	$(BIN)/python -m tests.simulation.raft.chaos --seeds 100000 --processes 2
-	for each in "--size 4" "--size 5" "--size 7 --liars 2" "--size 8 --liars 2" "--size 10 --liars 3"; do \
+	for each in "--size 4" "--size 5" "--size 7 --byzantine 2" "--size 8 --byzantine 2" "--size 10 --byzantine 3"; do \
 		$(BIN)/python -m tests.simulation.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
 	$(BIN)/python -m tests.virtual.chaos --histories 5000
 	$(BIN)/python -m tests.virtual.byzantine --histories 2000
@@ -109,10 +109,10 @@ nightly: $(READY)
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
 	$(BIN)/python -m tests.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.mutations
-	$(BIN)/pytest -m nightly $(STORIES)
+	$(BIN)/pytest -m nightly tests/process tests/virtual
 	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
 
-# Root, and the packages of tests/system/packages.txt; keeps what it builds in .system/.
+# Needs root and the packages of tests/system/packages.txt. Caches its builds in .system/.
 test-system: $(READY)
 	@$(BIN)/python -m tests.system
 
@@ -122,15 +122,14 @@ test-system-smoke: $(READY)
 setup-system: $(READY)
 	@$(BIN)/python -m tests.system --setup-only
 
-# Writes the newest versions that pyproject.toml allows, as installed now, into constraints.txt; then what of them the
-# RPM bundles.
+# Writes the installed versions to constraints.txt, and then the lock files of the RPMs.
 lock: $(READY)
 	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --exclude-editable | sed 's/+cpu$$//'; } > constraints.new
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12
 
-# What the RPM bundles is downloaded once, and checked against the lock file's checksums each time.
+# The bundled wheels are downloaded once, and verified against the lock file's checksums on every build.
 rpm:
 	PYTHON="$(PYTHON)" packaging/rpm/build-rpm --wheels dist/wheels --out dist
 	@rpmlint --version 2>/dev/null | grep -q '^2' || { echo "make: there is no rpmlint 2, so the packages were not checked by it" >&2; exit 0; }; \

@@ -107,12 +107,15 @@ def render_svg(recording: Recording) -> str:
     rules = [
         *timeline.rules,
         f".curtain {{ opacity: 0; animation: curtain {end - begin:.2f}s infinite }}",
-        f"@keyframes curtain {{ 0%, 100% {{ opacity: 1 }} {fade_percent:.2f}%, {100 - fade_percent:.2f}% {{ opacity: 0 }} }}",
+        "@keyframes curtain "
+        f"{{ 0%, 100% {{ opacity: 1 }} {fade_percent:.2f}%, {100 - fade_percent:.2f}% {{ opacity: 0 }} }}",
         "@media (prefers-reduced-motion: reduce) { * { animation: none !important } }",
     ]
     description = (
-        f"Five nodes train together. {recording.leader} leads and is killed. {recording.successor} leads {recording.elected_s:.2f} s "
-        f"later, and round {recording.round} is committed {recording.committed_s:.2f} s after the kill. Nothing is lost."
+        f"Five nodes train together. {recording.leader} leads and is killed. "
+        f"{recording.successor} leads {recording.elected_s:.2f} s "
+        f"later, and round {recording.round} is committed {recording.committed_s:.2f} s after the kill. "
+        "Nothing is lost."
     )
     return "\n".join(
         [

@@ -70,7 +70,8 @@ def add(file: Path, node: NodeName, host: str, mesh_port: int, consensus_port: i
             return
         time.sleep(POLL_INTERVAL_S)
     raise OperatorError(
-        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: {_explain_not_caught_up(api.status(), node)}. It becomes one as "
+        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: "
+        f"{_explain_not_caught_up(api.status(), node)}. It becomes one as "
         f"soon as it has caught up; to cancel, run: p2pfl-node member remove {node}"
     )
 
@@ -84,7 +85,8 @@ def _explain_not_caught_up(status: Status, node: NodeName) -> str:
         )
     mesh_error = status.network.unreachable.get(node)
     return (
-        f"it does not respond{f' (mesh: {mesh_error})' if mesh_error else ''}; check that it is running at this address, with "
+        f"it does not respond{f' (mesh: {mesh_error})' if mesh_error else ''}; "
+        "check that it is running at this address, with "
         "cluster.join = true and a certificate for this cluster"
     )
 
@@ -152,7 +154,8 @@ def _explain_not_removed(members: MembersView, node: NodeName) -> str:
         return "too few members have agreed; see p2pfl-node status"
     others = sorted(members.voters.keys() - {node, *requesters})
     return (
-        f"it is still a member, so keep it and its state directory. {missing} more of {format_names(others)} must request "
+        "it is still a member, so keep it and its state directory. "
+        f"{missing} more of {format_names(others)} must request "
         f"the removal, or {node} itself: p2pfl-node member remove {node} --wait"
     )
 

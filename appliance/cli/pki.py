@@ -39,7 +39,8 @@ def show(file: Path) -> None:
     revoked = (trust.merged(TrustStore.read(stored_trust)) if stored_trust.exists() else trust).revoked
     for authority in trust.authorities:
         click.echo(
-            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, {config.identity.ca}"
+            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, "
+            f"{config.identity.ca}"
         )
     certificate = read_certificate(config.identity.certificate)
     validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _format_validity(certificate)
@@ -116,7 +117,8 @@ def list_(folder: Path) -> None:
     ca_store = CaStore.open(folder)
     revoked = ca_store.crl
     click.echo(
-        f"CA of {escape_unprintable(get_cluster_name(ca_store.authority.certificate))}: {_format_validity(ca_store.authority.certificate)}"
+        f"CA of {escape_unprintable(get_cluster_name(ca_store.authority.certificate))}: "
+        f"{_format_validity(ca_store.authority.certificate)}"
     )
     for certificate in ca_store.issued():
         state = "REVOKED" if certificate.serial_number in revoked.serials else _format_validity(certificate)

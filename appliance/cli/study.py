@@ -136,11 +136,9 @@ def _review_rows(details: StudyDetails, config: Config) -> Iterator[tuple[str, s
         unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
     for index, text in enumerate(unmet or ["nothing"]):
         yield "" if index else "missing here", text
+    state_texts = _EVALUATION_STATE_TEXTS if evaluation_only else _TRAINING_STATE_TEXTS
     for index, (site, site_view) in enumerate(details.view.sites.items()):
-        yield (
-            "" if index else "sites",
-            f"{site}: {site_view.reason or (_EVALUATION_STATE_TEXTS if evaluation_only else _TRAINING_STATE_TEXTS)[site_view.state]}",
-        )
+        yield "" if index else "sites", f"{site}: {site_view.reason or state_texts[site_view.state]}"
     if details.view.state != "finished" and details.view.sites[config.node].reason in {
         ABSENCE_TEXTS["approval"],
         STUDY_REFUSED_TEXT,

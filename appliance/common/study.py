@@ -131,7 +131,8 @@ def _study_errors(study: Study, members: int | None) -> Iterator[str]:
         )
     if not _is_portable(study.task.options, MAX_OPTIONS_DEPTH):
         yield (
-            f"task.options: must hold texts, numbers, true, false, and lists and tables of them, {MAX_OPTIONS_DEPTH} in one "
+            "task.options: must hold texts, numbers, true, false, and lists and tables of them, "
+            f"{MAX_OPTIONS_DEPTH} in one "
             "another at most; a date is a text in quotes"
         )
     elif len(msgspec.msgpack.encode(study)) > MAX_STUDY_BYTES:
@@ -160,7 +161,8 @@ def _metric_errors(rounds: Rounds) -> Iterator[str]:
     known_metrics = {**BUILTIN_METRICS, **REGRESSION_METRICS}
     if rounds.watch not in known_metrics and not rounds.better:
         yield (
-            f"rounds.watch: {rounds.watch} is not one of {', '.join(known_metrics)}; if it is the task's own metric, say which "
+            f"rounds.watch: {rounds.watch} is not one of {', '.join(known_metrics)}; "
+            "if it is the task's own metric, say which "
             'way is better: rounds.better = "higher" or "lower"'
         )
 

@@ -46,7 +46,10 @@ def format_validation_error(
     parts = _resolve_path(raw_path, content, root, hook)
     path = escape_unprintable(".".join(parts))
     if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", problem, re.DOTALL):
-        return f"{escape_unprintable('.'.join([*parts, unknown[1]]))}: unknown key; {_suggest_keys(parts, unknown[1], root)}"
+        return (
+            f"{escape_unprintable('.'.join([*parts, unknown[1]]))}: unknown key; "
+            f"{_suggest_keys(parts, unknown[1], root)}"
+        )
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
         return f"{'.'.join([*parts, missing[1]])}: is missing"
     if re.match(r"Invalid enum value", problem):

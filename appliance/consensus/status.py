@@ -82,6 +82,7 @@ _EQUIVOCATION_FAULT = (
 
 def _describe_amnesia(fault: LostEntries) -> str:
     return (
-        f"it was rolled back from entry {fault.previous_index} to entry {fault.current_index}: its directory was erased, or restored from an "
+        f"it was rolled back from entry {fault.previous_index} to entry {fault.current_index}: "
+        "its directory was erased, or restored from an "
         f"old copy. The leader will replicate the missing entries. If there is no leader, start the nodes that are down"
     )

@@ -228,7 +228,10 @@ class VoterHistory:
         require(f"{message}; if version 0.1 founded this cluster, pass --allow-majority", ok=has_quorum)
         # A revoked or expired key may be in anyone's hands. Of f + 1 signers with valid keys, at least one is honest.
         current = self._keys.signers(segment.raw, at) & voters
-        message = f"entry {segment.last_index}: the keys of {', '.join(sorted(signers - current))} are revoked, or had expired"
+        message = (
+            f"entry {segment.last_index}: the keys of {', '.join(sorted(signers - current))} are revoked, "
+            "or had expired"
+        )
         require(message, ok=len(current) > max_faulty)
 
     def __str__(self) -> str:
@@ -396,7 +399,10 @@ def assumptions(audit: Audit, root: RootOfTrust) -> Iterator[str]:
     if not root.revoked:
         yield "no key was revoked (--revoked was not given)"
     if audit.stale_signers:
-        yield f"{', '.join(sorted(audit.stale_signers))} really made the requests that are signed with revoked or expired keys"
+        yield (
+            f"{', '.join(sorted(audit.stale_signers))} really made the requests that are signed with revoked or "
+            "expired keys"
+        )
     yield "the timestamps (used for key expiry) and epsilon are correct; members report them"
     omitted = audit.indexes[-1] - audit.indexes[0] + 1 - len(audit.indexes)
     yield (

@@ -111,7 +111,10 @@ def _describe_missing(status: Status, missing: Sequence[NodeName]) -> str:
     list_names = len(missing) <= 2
     if spare_sites(status) < 0:
         return f"Training is waiting for {format_names(missing) if list_names else f'{len(missing)} sites'}."
-    return f"{format_names(missing) if list_names else f'{len(missing)} sites'} {'is' if len(missing) == 1 else 'are'} missing."
+    return (
+        f"{format_names(missing) if list_names else f'{len(missing)} sites'} "
+        f"{'is' if len(missing) == 1 else 'are'} missing."
+    )
 
 
 def build_node_views(status: Status) -> dict[NodeName, NodeView]:
@@ -211,7 +214,10 @@ def describe_resilience(status: Status) -> Iterator[str]:
     elif spare == 1:
         yield f"{activity.capitalize()} tolerates 1 more node failure. A second one stops the cluster."
     else:
-        yield f"One more failure stops the cluster: {format_names(sorted(set(status.voters) - down_peers(status)), 'or')}."
+        yield (
+            "One more failure stops the cluster: "
+            f"{format_names(sorted(set(status.voters) - down_peers(status)), 'or')}."
+        )
     yield from _describe_bft(status)
     days_left = status.certificate.expires_in_days
     if days_left >= CERTIFICATE_WARNING_DAYS:

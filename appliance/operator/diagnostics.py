@@ -166,7 +166,10 @@ def _relay_problems(status: Status) -> Iterator[ProblemView]:
         has_two_relays = " and " in relays
         if relays == route or (has_two_relays and relay_candidates > status.liars) or status.uptime_s < STARTUP_GRACE_S:
             continue
-        advice = f"Open the mesh port of one more site, or they lose contact if {relays} {'fail' if has_two_relays else 'fails'}."
+        advice = (
+            "Open the mesh port of one more site, "
+            f"or they lose contact if {relays} {'fail' if has_two_relays else 'fails'}."
+        )
         yield ProblemView(
             "one-way", f"{local_node} and {node} reach each other only through {relays}.", advice, node=node
         )

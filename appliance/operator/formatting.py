@@ -154,7 +154,10 @@ def _compare_with_best(status: Status) -> str:
     if metric.improvement(best_value, latest_value) <= sampling_error:
         return f"Version {evaluated.version} is on par with the best, version {best.version}."
     name = f"{metric_display_name(metric.name)} " if metric.name != "accuracy" else ""
-    return f"Version {best.version} was better: {name}{format_metric_value(metric, best_value)}{'' if name else ' accuracy'}."
+    return (
+        f"Version {best.version} was better: "
+        f"{name}{format_metric_value(metric, best_value)}{'' if name else ' accuracy'}."
+    )
 
 
 def build_quality_view(status: Status) -> QualityView | None:

@@ -101,7 +101,10 @@ def _clock_problems(status: Status) -> Iterator[ProblemView]:
     skew = compute_clock_skew(status)
     if skew.majority_agrees:
         for node, offset in sorted(skew.skewed.items()):
-            description = f"The clock of {node} is {format_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'} the others."
+            description = (
+                f"The clock of {node} is {format_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'} "
+                "the others."
+            )
             advice = "Correct it and enable time synchronization. Certificates and training hours depend on it."
             yield ProblemView("clock", description, advice, "timedatectl", node, on=node)
     elif skew.skewed:

@@ -215,7 +215,10 @@ class BestModelTracker:
         best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
         if best_value is None or head_value is None:
             return ""
-        text = f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version {head.version})"
+        text = (
+            f"{metric.name} went from {best_value:.4g} (version {best.version}) to {head_value:.4g} (version "
+            f"{head.version})"
+        )
         if not metric.is_proportion:
             initial_value = None if group.initial_metrics is None else metric.get_value(group.initial_metrics)
             lost_all_progress = initial_value is not None and metric.improvement(

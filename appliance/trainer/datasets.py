@@ -80,7 +80,8 @@ def cut_shard(training: Examples, held_out: Examples, data: Data) -> tuple[Examp
     for images, split_name in ((training, "training"), (held_out, "validation")):
         if data.shards > len(images):
             raise OperatorError(
-                f"data.shards is {data.shards}, but {data.source} has only {len(images)} {split_name} images to partition"
+                f"data.shards is {data.shards}, "
+                f"but {data.source} has only {len(images)} {split_name} images to partition"
             )
     indices = partition(training.labels, data.shards, data.alpha, data.seed)[data.shard]
     # Strided, not contiguous: MNIST's first test images are easier than its last ones.

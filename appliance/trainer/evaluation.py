@@ -122,7 +122,8 @@ class Evaluator:
         )
         if not 0 <= correct <= len(targets):
             raise OperatorError(
-                f"the task reports {correct} correct predictions for {len(targets)} samples: {type(task).__name__}.right "
+                f"the task reports {correct} correct predictions for {len(targets)} samples: "
+                f"{type(task).__name__}.right "
                 "must return the number of correct predictions in a batch"
             )
         if not task.classes:
@@ -143,7 +144,8 @@ class Evaluator:
         """Return the mean and the count of the values that are not NaN."""
         if values.numel() != num_samples:
             raise OperatorError(
-                f"the task {self._task.name}: its metric {name} must return a number for each of {num_samples} samples, but "
+                f"the task {self._task.name}: "
+                f"its metric {name} must return a number for each of {num_samples} samples, but "
                 f"returns shape {tuple(values.shape)}"
             )
         values = values.float().reshape(-1)

@@ -167,6 +167,9 @@ class SealedCollector:
         membership = self._context.membership
         expected = membership.expected_updates(round_, self.received_count)
         if not self._delivery_allowed:
-            return f"round {round_.round}: {format_training_progress(expected, membership.still_training(round_), self._plan.kind)}"
+            return (
+                f"round {round_.round}: "
+                f"{format_training_progress(expected, membership.still_training(round_), self._plan.kind)}"
+            )
         count = f"{self.accepted_count} of {expected} (quorum {membership.updates_needed})"
         return f"waiting for updates of round {round_.round}: {count}"

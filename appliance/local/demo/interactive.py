@@ -79,7 +79,8 @@ class NodeSupervisor:
         quorum = len(self._cluster.nodes) // 2 + 1
         if len(reports) <= quorum:
             raise OperatorError(
-                f"{leader.name} was not killed: {len(reports)} of {len(self._cluster.nodes)} nodes are up, and a quorum "
+                f"{leader.name} was not killed: {len(reports)} of {len(self._cluster.nodes)} nodes are up, "
+                "and a quorum "
                 f"needs {quorum}. The others restart in a few seconds."
             )
         term = max(status.term for status in reports)

@@ -121,7 +121,8 @@ def build_result(
             "/v1/elections, and the leader that committed each model comes from the lineage.",
         ],
         findings=[
-            f"{full_periods} periods, {full_periods} resignations{interrupted_note}; each node led {_format_range(counts)} times, none more than "
+            f"{full_periods} periods, {full_periods} resignations{interrupted_note}; "
+            f"each node led {_format_range(counts)} times, none more than "
             f"{limit}; paper: {paper_results.PERIODS} resignations in seven days, in rotation."
             if fair
             else f"NOT fair: a node led {max_count} of {len(tenures)} times, more than {limit}.",

@@ -209,7 +209,10 @@ def _findings(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats, *
     if not is_mnist:
         return [*findings, "These are the bundled digits, not MNIST: compare the trend, not the values."]
     reached = _matches_paper(accuracy, local, gain)
-    target = f"at least the paper's accuracy and gain, with local models of {COMPARABLE_ACCURACY_RANGE[0]:.0%} to {COMPARABLE_ACCURACY_RANGE[1]:.0%}"
+    target = (
+        "at least the paper's accuracy and gain, "
+        f"with local models of {COMPARABLE_ACCURACY_RANGE[0]:.0%} to {COMPARABLE_ACCURACY_RANGE[1]:.0%}"
+    )
     return [*findings, f"The target, {target}, is {'' if reached else 'NOT '}reached."]
 
 

@@ -150,7 +150,8 @@ def _strict_records(
 def _unclosed_quote_message(value: str) -> str:
     first_line = value.splitlines()[0] if value else ""
     return (
-        f"the quote before {first_line[:_EXCERPT_CHARS]!r} is not closed at the end of that value; remove it, or double the "
+        f"the quote before {first_line[:_EXCERPT_CHARS]!r} is not closed at the end of that value; remove it, "
+        "or double the "
         'quotes within a value ("")'
     )
 

@@ -54,7 +54,10 @@ class ColumnMatch:
         text = f"{escape_unprintable(self.column)}: {self.matching} of {self.rows} rows match"
         num_unexpected = sum(count for _, count in self.unexpected)
         if num_unexpected:
-            text += f", {num_unexpected} have other values: {_join_examples(f'{_truncate(value)} ({count})' for value, count in self.unexpected)}"
+            text += (
+                f", {num_unexpected} have other values: "
+                f"{_join_examples(f'{_truncate(value)} ({count})' for value, count in self.unexpected)}"
+            )
         if missing := self.rows - self.matching - num_unexpected:
             text += f", {missing} missing"
         return text
@@ -64,13 +67,19 @@ class ColumnMatch:
         """The suggested fix for a poor match."""
         if not self.unexpected:
             return "Is this the right file?"
-        return f"The study lists {_join_examples(map(_truncate, self.listed))}. {value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
+        return (
+            f"The study lists {_join_examples(map(_truncate, self.listed))}. "
+            f"{value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
+        )
 
 
 def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
     """Return a hint on mapping an unexpected value in node.toml."""
     similar = get_close_matches(value, listed, n=1)
-    example = f'values."{escape_unprintable(column)}" = {{ "{_truncate(value)}" = "{_truncate(similar[0]) if similar else "..."}" }}'
+    example = (
+        f'values."{escape_unprintable(column)}" = '
+        f'{{ "{_truncate(value)}" = "{_truncate(similar[0]) if similar else "..."}" }}'
+    )
     return f"If this site uses different codes, map them in node.toml, under this data: {example}"
 
 
@@ -127,7 +136,8 @@ def _class_like_target_warning(table: Table, options: Options) -> list[str]:
         return []
     values = ", ".join(f"{value:g}" for value in distinct)
     return [
-        f"WARNING: {escape_unprintable(options.label)} has only the values {values}. If they are classes, the study must list "
+        f"WARNING: {escape_unprintable(options.label)} has only the values {values}. If they are classes, "
+        "the study must list "
         f"them: classes = [{values}] in task.options"
     ]
 

@@ -180,7 +180,10 @@ class Table:
         text = f"{self._path} has no column {escape_unprintable(site_name)}; it has {listed}"
         if not self._has_mapping:
             return text
-        example = f'columns = {{ "{escape_unprintable(name)}" = "{escape_unprintable(suggestions[0]) if similar else "..."}" }}'
+        example = (
+            "columns = "
+            f'{{ "{escape_unprintable(name)}" = "{escape_unprintable(suggestions[0]) if similar else "..."}" }}'
+        )
         return (
             f"{text}. To use one of them, map it in node.toml, under this data: {example}; false instead of a "
             "name declares the column absent"

@@ -160,7 +160,8 @@ def _regression_targets(table: Table, options: Options) -> tuple[NDArray[np.floa
     if too_large.any():
         row = int(np.argmax(too_large))
         raise OperatorError(
-            f"{table.location(row)}: {escape_unprintable(options.label)} is {targets[row]:g}, but targets are limited to {MAX_TARGET:g}; "
+            f"{table.location(row)}: {escape_unprintable(options.label)} is {targets[row]:g}, "
+            f"but targets are limited to {MAX_TARGET:g}; "
             "leave it empty if the value is unknown"
         )
     return targets, ~np.isnan(targets)
@@ -177,7 +178,8 @@ def _class_labels(table: Table, options: Options) -> tuple[NDArray[np.uint8], ND
                 escape_unprintable(", ".join(options.classes))[:300],
             )
             raise OperatorError(
-                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, but the study lists only {listed}. "
+                f"{location}: {escape_unprintable(options.label)} is {value[:40]!r}, "
+                f"but the study lists only {listed}. "
                 f"{value_mapping_hint(options.label, value, options.classes)}"
             )
     class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
