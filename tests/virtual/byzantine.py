@@ -100,7 +100,7 @@ class Adversary:
         self.raft = self.driver._raft
         self.raft._validate = lambda _: None
         # An address that it has forged would end its own node, while the others reject the message.
-        vars(self.driver)["_take_members"] = _ignoring_remote_errors(self.driver._update_members)
+        vars(self.driver)["_update_members"] = _ignoring_remote_errors(self.driver._update_members)
         self.leadership = self.raft._leader_state
         self._append = self.leadership.append
         self.forged = None
@@ -114,7 +114,7 @@ class Adversary:
             self.forge(kind, data)
             self.leadership._cast_own_prepare()
 
-        await self.driver._ask(action)
+        await self.driver._call(action)
 
     def intercept(self, tamper):
         """Pass each entry to ``tamper``, until that returns the entries to append instead. The first is the forgery."""
@@ -154,7 +154,7 @@ class Adversary:
 
     def replay(self, kind):
         log = self.raft.log
-        earlier = [each for each in map(content, log.entries(log.start + 1, log.commit)) if isinstance(each, kind)]
+        earlier = [each for each in map(content, log.entries(log.compacted_index + 1, log.commit)) if isinstance(each, kind)]
         value = self.random.choice(earlier)
         if kind in (GlobalModel, MaskedSum) and self.random.random() < 0.5:
             value = replace(value, round=self.node._core.studies.next_round)
@@ -169,7 +169,7 @@ class Adversary:
 
     def rollback(self, version, request):
         digest, because = (
-            self.node._core.lineage.at(version).digest,
+            self.node._core.lineage.get(version).digest,
             OPERATOR_ROLLBACK_REASON if request else "it got worse",
         )
         return self.next_model(digest=digest, rolled_back_to=version, request=request, because=because)
@@ -178,16 +178,16 @@ class Adversary:
         members = self.raft.log.membership
         other = self.random.choice(sorted(members.voters.keys() - {self.name}))
         if what == "no-op":
-            return "no-op", encode_membership(Membership({self.name: members.place(self.name)}, {}, True))
+            return "no-op", encode_membership(Membership({self.name: members.address(self.name)}, {}, True))
         made = {
-            "demote": lambda: members.without(other).with_learner(other, members.place(other)),
+            "demote": lambda: members.without(other).with_learner(other, members.address(other)),
             "voter": lambda: members.with_learner("node9", ELSEWHERE).with_promoted("node9"),
             "learner": lambda: members.with_learner("node9", ELSEWHERE),
             "remove": lambda: members.without(other),
             "move": lambda: replace(members, voters={**members.voters, other: ELSEWHERE}),
             "restate": lambda: members,
             "rollback": lambda: self.rollback(1, self.random.choice([None, self.random.randbytes(16)])),
-            "model": lambda: self.next_model(digest=self.node._core.lineage.at(1).digest),
+            "model": lambda: self.next_model(digest=self.node._core.lineage.get(1).digest),
             "upgrade": lambda: ProtocolUpgrade(2, {}),
         }
         return encoded(made[what]())

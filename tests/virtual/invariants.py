@@ -103,8 +103,8 @@ class Invariants:
             return restore(state, now)
 
         vars(node._elections)["observe"] = watched
-        vars(core).update(_committed=watched_commit, _changed=watched_change)
-        vars(core).update(restore=watched_restore, entries_committed=watched_entries)
+        vars(core).update(_apply_entry=watched_commit, _apply_change=watched_change)
+        vars(core).update(restore=watched_restore, on_entries_committed=watched_entries)
 
     def _check_leader(self, name: NodeName, node: RunningNode) -> None:
         if node._core.role is not Role.LEADER:

@@ -164,7 +164,7 @@ class Witness:
 
         trainer.after_batch = after_batch
         _replace(trainer, _do=watched_do)
-        _replace(work._updates, keep=watched_keep)
+        _replace(work._updates, save=watched_keep)
         _replace(work, train=watched_train, seal_update=watched_seal)
 
     # --- what encodings lose -----------------------------------------------------------------------------------------
@@ -253,7 +253,8 @@ class Witness:
                 self.made[made.digest] = content
             return made
 
-        _replace(work, open=watched_open, start_round=watched_start, count=watched_count, aggregate=watched_aggregate)
+        _replace(work, decrypt=watched_open, start_round=watched_start)
+        _replace(work, add_update=watched_count, aggregate=watched_aggregate)
 
     def check_made(self, model: GlobalModel) -> None:
         """Check what is in a committed model that is neither the first, nor an earlier one again."""
@@ -285,7 +286,7 @@ class Witness:
                 self._demand(found == opened.digest, f"{name} finds another model in the sum of round {locked.round}")
             return opened
 
-        _replace(work, mask=watched_mask, open=watched_open)
+        _replace(work, mask=watched_mask, unmask=watched_open)
 
     # --- deliveries --------------------------------------------------------------------------------------------------
 
@@ -311,7 +312,7 @@ class Witness:
                 self.deliveries.append(Delivered(header.round, name, peer, author, since_s))
             open_(peer, envelope)
 
-        _replace(leading, open=watched_open, _say=watched_say)
+        _replace(leading, on_envelope=watched_open, _broadcast_statement=watched_say)
 
 
 def _was_open(node: RunningNode, earlier_s: float) -> bool:

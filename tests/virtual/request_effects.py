@@ -14,7 +14,7 @@ from tests.virtual.node_process import Life
 
 Answer = Literal["done", "refused", "unknown"]
 
-_UNKNOWN = "may still be done"
+_UNKNOWN = "may still take effect"
 """So says a node that does not know what has become of a request."""
 
 

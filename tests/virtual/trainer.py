@@ -52,7 +52,7 @@ class VirtualTrainer:
         self.batches = batches
 
     def status(self) -> TrainerStatus:
-        return TrainerStatus("trainer", "no trainer asks for work") if self.gone else TrainerStatus()
+        return TrainerStatus("trainer", "no trainer is connected") if self.gone else TrainerStatus()
 
     def run(self, assignment: Assignment) -> WorkResult | None:
         while self.gone and not assignment.is_done:
@@ -100,10 +100,10 @@ class VirtualTrainer:
 async def virtual_trainer(
     models: ModelStore,
     updates: UpdateStore,
-    judgements: EvaluationStore,
+    evaluations: EvaluationStore,
     *,
     state: Path,
-    most_bytes: int,
+    max_bytes: int,
     clock: Clock,
     config: Config,
     home: Path,
