@@ -305,7 +305,8 @@ class Dispatcher:
             log.info("%s asked this node to resign", peer, extra={"peer": peer})
             self.resign()
         else:
-            reason = f"it already asked in the last {RESIGN_REQUEST_INTERVAL_S / 60:g} minutes; run p2pfl-node resign on this node"
+            minutes = RESIGN_REQUEST_INTERVAL_S / 60
+            reason = f"it already asked in the last {minutes:g} minutes; run p2pfl-node resign on this node"
             self._executor.log_rejection(f"a repeated resign request from {peer}", reason)
 
     def _on_peer_notice(self, peer: NodeName, message: Revocations | ShutdownNotice | NodeReport) -> None:

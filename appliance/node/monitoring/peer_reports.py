@@ -176,4 +176,5 @@ class PeerVersions:
             )
         if len(outdated) > 1:
             return f"{format_names(outdated)} run versions that don't support {feature}: upgrade them first"
-        return f"{format_names(outdated)} runs {format_names(versions.values())}, which doesn't support {feature}: upgrade it first"
+        [(peer, version)] = versions.items()
+        return f"{peer} runs {version}, which doesn't support {feature}: upgrade it first"
