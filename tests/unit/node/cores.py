@@ -1,4 +1,4 @@
-"""The core of node0, and what consensus and the leader tell it."""
+"""Helpers that build node0's ``NodeCore`` and feed it consensus events and leader statements."""
 
 import itertools
 
@@ -44,7 +44,7 @@ def new_core(
     accepts_all: bool = False,
     study: Study | None = STUDY,
 ) -> NodeCore:
-    """Return the core of node0 as it begins; ``study``: one that all members have approved."""
+    """Return a new core for node0. ``study`` is started, and approved by all members."""
     core = NodeCore(
         node="node0",
         cluster="c",
@@ -70,7 +70,7 @@ _numbers = itertools.count()
 
 
 def ask(change: Change, by: NodeName = "node1") -> Entry:
-    """Return the entry that commits what a node asks for."""
+    """Return the log entry for a change that a node requested."""
     return Entry(1, 1, "data", msgspec.msgpack.encode(CommittedChange(next(_numbers).to_bytes(16), by, 0.0, change)))
 
 
@@ -85,33 +85,33 @@ def commit(committed: GlobalModel, term: int = 1) -> Entry:
 
 
 def lead(core: NodeCore, term: int = 1) -> list[do.Action]:
-    """Let node0 lead a term."""
+    """Make node0 the leader of a term, and commit its first entry."""
     core.on_role_changed(Role.LEADER, term, "node0", START)
     return core.on_entries_committed([first_entry(term)], START)
 
 
 def follow(core: NodeCore, leader: NodeName = "node1", term: int = 1) -> None:
-    """Let node0 follow."""
+    """Make node0 a follower."""
     core.on_role_changed(Role.FOLLOWER, term, leader, START)
 
 
 def opened(actions: list[do.Action]) -> list[tuple[Round, Digest]]:
-    """Return the rounds that a leader opens, and on what."""
+    """Return the round number and base model of each round that the actions open."""
     return [(action.plan.round, action.plan.base) for action in actions if isinstance(action, sealed.StartCollecting)]
 
 
 def removed(actions: list[do.Action]) -> set[Digest]:
-    """Return the models that are to go."""
+    """Return the models that the actions remove."""
     return {digest for action in actions if isinstance(action, do.RemoveModels) for digest in action.digests}
 
 
 def at(seconds: float) -> Monotonic:
-    """Return the time so many seconds after the start."""
+    """Return the time ``seconds`` after ``START``."""
     return Monotonic(START + seconds)
 
 
 def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
-    """Return what the leader of a term says in its round 1: its key, the opening, and a proposed model."""
+    """Return a leader's statements for round 1: key announcement, round announcement and model proposal."""
     return [
         LeaderKeyAnnouncement("c", leader, term, bytes(32), bytes(256)),
         RoundAnnouncement(
@@ -134,7 +134,7 @@ def statements(leader: NodeName, term: int) -> list[LeaderStatement]:
 
 
 def leading_from(core: NodeCore, newest: int, judged: Metrics | None = None) -> None:
-    """Have node0 lead term 2, with round ``newest + 1`` open."""
+    """Commit the models up to round ``newest``, then make node0 lead term 2 with the next round open."""
     for round_ in range(newest + 1):
         core.on_model_stored(model(round_).digest, START)
         core.on_entries_committed([commit(model(round_, judged=judged))], START)
@@ -144,7 +144,7 @@ def leading_from(core: NodeCore, newest: int, judged: Metrics | None = None) -> 
 
 
 def close_round(core: NodeCore, accuracy: float, proposed: GlobalModel = DROPPED) -> list[do.Action]:
-    """Have the leader of term 2 aggregate round 3; its base is found to have this accuracy."""
+    """Make the leader of term 2 aggregate round 3, in which the base model is evaluated at ``accuracy``."""
     core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
     core.aggregator.on_collector_event(UpdateDecrypted(1, bytes(16), bytes(32), 3, model(2).digest, 10, ""), START)
     made = AggregationResult(proposed.digest, Metrics(accuracy, 1.0, 10))

@@ -1,4 +1,4 @@
-"""A site that has not approved the study, or has refused it: it trains nothing, says so, and serves the others."""
+"""A site that has not approved a study, or has refused it, does not train, reports why, and can still lead."""
 
 import pytest
 
@@ -17,7 +17,7 @@ ABSENT = Participation(term=1, round=1, absence="approval")
 
 
 def _core(*decisions: SetApproval, accepts_all: bool = False) -> NodeCore:
-    """Return the core of node0, which follows node1; its operator has decided like this."""
+    """Return node0's core as a follower of node1, with its operator's ``decisions`` committed."""
     core = new_core(study=None, stored=frozenset({FIRST.digest}), accepts_all=accepts_all)
     follow(core)
     others = [ask(StartStudy(STUDY, FIRST), "node1"), ask(APPROVED, "node2")]
@@ -37,7 +37,7 @@ def _trains(actions: list[do.Action]) -> bool:
 
 
 @pytest.mark.parametrize(("decisions", "has"), [([], "has not approved"), ([APPROVED, REFUSED], "has refused")])
-def test_it_takes_no_part_and_says_why(decisions: list[SetApproval], has: str) -> None:
+def test_site_without_approval_is_excluded_and_reports_reason(decisions: list[SetApproval], has: str) -> None:
     core = _core(*decisions)
     actions = _open(core)
     assert do.SendToLeader("node1", ABSENT) in actions
@@ -46,13 +46,13 @@ def test_it_takes_no_part_and_says_why(decisions: list[SetApproval], has: str) -
     assert core.participant.wait_reason.reason.startswith(f"not taking part: this site {has} the study digits")
 
 
-def test_it_takes_part_as_soon_as_its_operator_approves() -> None:
+def test_site_starts_training_when_approval_commits() -> None:
     core = _core()
     _open(core)
     assert _trains(core.on_entries_committed([ask(APPROVED, "node0")], START))
 
 
-def test_a_training_ends_as_soon_as_its_operator_withdraws_the_approval() -> None:
+def test_training_stops_when_approval_is_withdrawn() -> None:
     core = _core(APPROVED)
     assert _trains(_open(core))
     actions = core.on_entries_committed([ask(REFUSED, "node0")], START)
@@ -61,28 +61,28 @@ def test_a_training_ends_as_soon_as_its_operator_withdraws_the_approval() -> Non
     assert not _trains(_open(core))
 
 
-def test_it_learns_from_a_snapshot_too_what_was_decided() -> None:
+def test_refusal_is_restored_from_snapshot() -> None:
     core = new_core(study=None, stored=frozenset({FIRST.digest}))
     core.restore(_core(REFUSED).snapshot(), START)
     follow(core)
     assert do.SendToLeader("node1", ABSENT) in _open(core)
 
 
-def test_it_leads_all_the_same() -> None:
-    """To average the others' updates takes no approval: the leader reads no data."""
+def test_site_that_refused_study_can_still_aggregate() -> None:
+    """Aggregation needs no approval, because the leader reads no local data."""
     core = _core(REFUSED)
     lead(core, 2)
     assert opened([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [(1, FIRST.digest)]
 
 
-# --- the policy "all" -------------------------------------------------------------------------------------------------
+# --- auto-approval (studies.accept = "all") ---------------------------------------------------------------------------
 
 
 def _asked(core: NodeCore, now: Monotonic = START) -> list[do.SubmitRequest]:
     return [action for action in core.tick(now) if isinstance(action, do.SubmitRequest)]
 
 
-def test_a_site_that_accepts_all_asks_the_leader_to_commit_its_approval() -> None:
+def test_auto_approval_submits_request_to_leader() -> None:
     assert _asked(_core()) == []
     core = _core(accepts_all=True)
     [asked] = _asked(core)
@@ -92,7 +92,7 @@ def test_a_site_that_accepts_all_asks_the_leader_to_commit_its_approval() -> Non
     assert _trains(_open(core))
 
 
-def test_it_does_not_ask_while_nobody_leads() -> None:
+def test_auto_approval_waits_for_leader() -> None:
     core = _core(accepts_all=True)
     core.on_role_changed(core.role, 2, None, START)
     assert _asked(core) == []

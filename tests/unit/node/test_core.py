@@ -1,4 +1,4 @@
-"""A node's decisions on what consensus and the mesh bring."""
+"""``NodeCore``: the actions that it returns for consensus and mesh events."""
 
 import msgspec
 import pytest
@@ -19,7 +19,7 @@ from tests.unit.rounds.entries import model
 # --- leading ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_aggregator_is_active_from_its_first_committed_entry_on() -> None:
+def test_aggregator_activates_when_first_entry_of_term_commits() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     assert not core.is_leading
@@ -29,7 +29,7 @@ def test_the_aggregator_is_active_from_its_first_committed_entry_on() -> None:
     assert not core.is_leading
 
 
-def test_the_first_entry_of_another_term_makes_no_aggregator() -> None:
+def test_first_entry_of_other_term_does_not_activate_aggregator() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 2, "node0", START)
     assert core.on_entries_committed([first_entry(1)], START) == []
@@ -38,7 +38,7 @@ def test_the_first_entry_of_another_term_makes_no_aggregator() -> None:
     assert not core.is_leading
 
 
-def test_a_leader_knows_the_head_and_whether_its_bytes_are_here() -> None:
+def test_new_leader_opens_round_only_if_head_model_is_stored() -> None:
     for stored, phase in (
         (frozenset({model(0).digest}), AggregatorPhase.COLLECTING),
         (frozenset[Digest](), AggregatorPhase.PREPARING),
@@ -50,7 +50,7 @@ def test_a_leader_knows_the_head_and_whether_its_bytes_are_here() -> None:
         assert core.aggregator.phase is phase
 
 
-def test_a_leader_of_the_next_term_in_a_row_begins_anew() -> None:
+def test_reelected_leader_restarts_aggregator_with_new_key() -> None:
     core = new_core()
     lead(core, 1)
     core.on_role_changed(Role.LEADER, 2, "node0", START)
@@ -58,14 +58,14 @@ def test_a_leader_of_the_next_term_in_a_row_begins_anew() -> None:
     assert core.on_entries_committed([first_entry(2)], START) == [do.GenerateLeaderKey(2)]
 
 
-def test_who_is_asked_to_resign_before_it_can_act_does_so_then() -> None:
+def test_early_resignation_takes_effect_when_first_entry_commits() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     assert core.resign(START) == []
     assert core.on_entries_committed([first_entry(1)], START) == [do.GenerateLeaderKey(1), do.ReleaseLeadership()]
 
 
-# --- what a leader says -----------------------------------------------------------------------------------------------
+# --- leader statements ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("leader", "term"), [("node2", 3), ("node0", 3), ("node1", 2), ("node1", 4)])
@@ -85,7 +85,7 @@ def test_statements_are_ignored_while_there_is_no_leader() -> None:
         assert core.on_leader_statement(statement, START, with_body=True) == []
 
 
-def test_the_leader_is_followed() -> None:
+def test_follower_acts_on_statements_of_current_leader() -> None:
     core = new_core(term=3, stored=frozenset({model(0).digest, model(1).digest}))
     core.on_entries_committed([commit(model(0))], START)
     follow(core, "node1", 3)
@@ -101,13 +101,13 @@ def test_the_leader_is_followed() -> None:
     assert answer.to == "node1"
 
 
-def test_a_leader_does_not_answer_itself() -> None:
+def test_leader_does_not_acknowledge_own_proposal() -> None:
     core = new_core(stored=frozenset({model(1).digest}))
     lead(core, 3)
     assert core.on_leader_statement(statements("node0", 3)[2], START, with_body=False) == []
 
 
-def test_what_the_leader_said_does_not_keep_a_removed_node_waiting() -> None:
+def test_removed_node_stops_waiting_for_leader() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     follow(core, "node1", 3)
     announcement, opening, _ = statements("node1", 3)
@@ -124,8 +124,8 @@ def test_what_the_leader_said_does_not_keep_a_removed_node_waiting() -> None:
 # --- the lineage ------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_too_says_under_which_key_the_updates_counted() -> None:
-    """The node was down meanwhile, and the rounds after it are in the snapshot as well."""
+def test_restore_discards_pending_update_with_key_of_its_round() -> None:
+    """The node was down, and the snapshot also covers rounds after that of its pending update."""
     source = new_core()
     source.on_entries_committed(
         [commit(model(0)), commit(model(1, key_id=b"one")), commit(model(2, key_id=b"two"))], START
@@ -139,44 +139,39 @@ def test_a_snapshot_too_says_under_which_key_the_updates_counted() -> None:
         assert [action for action in actions if isinstance(action, do.DiscardUpdate)] == [forgotten]
 
 
-def test_a_second_model_for_a_round_is_left_out_and_said() -> None:
+def test_second_model_for_round_is_ignored_and_logged() -> None:
     core = new_core()
     core.on_entries_committed([commit(model(0)), commit(model(1))], START)
     [note] = core.on_entries_committed([commit(model(1, "other", term=2), 2)], START)
     assert isinstance(note, do.LogMessage)
-    assert "round 1 does not follow: left out" in note.text
+    assert "ignoring the entry for round 1" in note.text
     assert core.lineage.head == model(1)
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode({"version": 1, "from": "the future"})])
-def test_an_entry_of_another_version_ends_the_node_with_a_sentence(data: bytes) -> None:
-    """Left out here and applied elsewhere, it would fork the lineage (invariant 2)."""
+def test_undecodable_entry_raises_state_error(data: bytes) -> None:
+    """Skipping an entry that other nodes apply would fork the lineage (invariant 2)."""
     core = new_core()
-    with pytest.raises(
-        StateError,
-        match=r"entry 7 of the consensus log can't be read here .* a later version than .* upgrade this node",
-    ):
+    with pytest.raises(StateError, match=r"entry 7 .* upgrade this node"):
         core.on_entries_committed([Entry(7, 1, "data", data)], START)
 
 
-def test_both_sides_learn_of_a_commit() -> None:
+def test_committed_model_discards_pending_update() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     core.participant.on_trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
     actions = core.on_entries_committed([commit(model(0)), commit(model(1, key_id=b"key"))], START)
     assert do.DiscardUpdate(bytes(16), b"key") in actions
 
 
-def test_a_snapshot_of_another_version_ends_the_node_with_a_sentence() -> None:
-    with pytest.raises(
-        StateError, match=r"the snapshot of consensus can't be read here .* a later version than .* upgrade this node"
-    ):
+def test_undecodable_snapshot_raises_state_error() -> None:
+    with pytest.raises(StateError, match=r"snapshot .* upgrade this node"):
         new_core().restore(b"\x80", START)
 
 
-# --- periods and handing over -----------------------------------------------------------------------------------------
+# --- leader rotation --------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_resigns_when_its_period_is_over_and_only_then() -> None:
+def test_leader_resigns_once_when_period_ends() -> None:
     core = new_core(period_s=40.0)
     lead(core)
     assert core.period_left_s(at(39.0)) == 1.0
@@ -193,7 +188,7 @@ def test_a_follower_has_no_period() -> None:
     assert core.tick(at(1000.0)) == []
 
 
-def test_who_does_not_lead_has_nothing_to_resign() -> None:
+def test_resign_acts_only_on_leader_and_only_once() -> None:
     core = new_core()
     assert core.resign(START) == []
     lead(core, 1)
@@ -201,7 +196,7 @@ def test_who_does_not_lead_has_nothing_to_resign() -> None:
     assert core.resign(START) == []
 
 
-def test_a_cluster_of_one_leads_on_for_another_period() -> None:
+def test_single_node_leads_another_period_after_failed_transfer() -> None:
     core = new_core(members=1, period_s=40.0, stored=frozenset({model(0).digest}))
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     core.on_entries_committed([commit(model(0)), first_entry(1)], START)
@@ -217,7 +212,7 @@ def test_a_cluster_of_one_leads_on_for_another_period() -> None:
     assert do.ReleaseLeadership() in core.tick(at(80.0))
 
 
-def test_a_refusal_that_comes_after_leadership_changes_nothing() -> None:
+def test_transfer_failure_after_losing_leadership_is_ignored() -> None:
     core = new_core()
     lead(core)
     core.resign(START)
@@ -226,11 +221,11 @@ def test_a_refusal_that_comes_after_leadership_changes_nothing() -> None:
     assert core.leader_since == at(1.0)
 
 
-def test_since_when_there_is_a_leader_or_none() -> None:
+def test_leader_since_tracks_leader_changes() -> None:
     core = new_core()
     core.on_role_changed(Role.CANDIDATE, 1, None, at(1.0))
     core.on_role_changed(Role.CANDIDATE, 2, None, at(2.0))
-    assert core.leader_since == START, "there was none all the time"
+    assert core.leader_since == START, "there has been no leader since the start"
     core.on_role_changed(Role.FOLLOWER, 2, "node1", at(3.0))
     assert core.leader_since == at(3.0)
     assert core.on_role_changed(Role.FOLLOWER, 2, "node1", at(4.0)) == []

@@ -1,4 +1,4 @@
-"""The state changes that a node saw (paper, Table II)."""
+"""``ElectionHistory``: the role changes that a node observed (paper, Table II)."""
 
 import msgspec
 
@@ -10,11 +10,11 @@ def _seen(elections: ElectionHistory) -> list[tuple[object, ...]]:
     return [(change["at"], change["term"], change["node"], change["from"], change["to"]) for change in changes]
 
 
-def test_nothing_seen_is_an_empty_array() -> None:
+def test_empty_history_encodes_as_empty_array() -> None:
     assert ElectionHistory("node0").encode() == b"[]"
 
 
-def test_its_own_changes_as_they_happen() -> None:
+def test_own_role_changes_are_recorded_in_order() -> None:
     elections = ElectionHistory("node0")
     elections.observe("follower", 0, None, 1.0)
     elections.observe("candidate", 1, None, 2.0)
@@ -29,7 +29,7 @@ def test_its_own_changes_as_they_happen() -> None:
     ]
 
 
-def test_other_nodes_changes_as_consensus_tells_them() -> None:
+def test_peer_role_changes_are_inferred_from_leader_changes() -> None:
     elections = ElectionHistory("node0")
     elections.observe("follower", 1, "node1", 1.0)
     elections.observe("follower", 2, None, 2.0)
@@ -41,14 +41,14 @@ def test_other_nodes_changes_as_consensus_tells_them() -> None:
     ]
 
 
-def test_the_same_leader_again_is_no_change() -> None:
+def test_reelection_of_same_leader_is_not_recorded() -> None:
     elections = ElectionHistory("node0")
     for term, leader in ((1, "node1"), (2, None), (3, "node1")):
         elections.observe("follower", term, leader, float(term))
     assert len(_seen(elections)) == 1
 
 
-def test_only_the_last_thousand_stay() -> None:
+def test_history_keeps_only_latest_changes() -> None:
     elections = ElectionHistory("node0")
     for term in range(MAX_ELECTIONS):
         elections.observe("candidate" if term % 2 == 0 else "follower", term, None, float(term))

@@ -1,4 +1,4 @@
-"""Work off the loop: each result and each failure has its owner, and a bug reaches the loop's exception handler."""
+"""``Executor``: results and failures reach their callbacks, and bugs reach the event loop's exception handler."""
 
 import asyncio
 import logging
@@ -14,8 +14,8 @@ from tests.unit.consensus.loopback import until
 
 
 @pytest.fixture
-async def errands() -> AsyncIterator[Executor]:
-    """Errands with an aggregator's thread, ended with the test."""
+async def executor() -> AsyncIterator[Executor]:
+    """An executor with an aggregator thread, closed after the test."""
     worker = WorkerThread("aggregator")
     made = Executor(worker, system_clock)
     yield made
@@ -24,7 +24,7 @@ async def errands() -> AsyncIterator[Executor]:
 
 
 def _handled() -> list[dict[str, Any]]:
-    """Collect what reaches the loop's exception handler, as the node's own handler does."""
+    """Collect the contexts that reach the event loop's exception handler."""
     bugs: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: bugs.append(context))
     return bugs
@@ -38,101 +38,103 @@ def _bug(_: object) -> None:
     raise KeyError("a bug")
 
 
-async def test_results_come_back(errands: Executor) -> None:
+async def test_results_reach_callback(executor: Executor) -> None:
     told: list[str] = []
-    errands.run_in_pool(lambda: "aside", told.append)
-    errands.run_on_aggregator(lambda: "aggregator", told.append)
+    executor.run_in_pool(lambda: "pool", told.append)
+    executor.run_on_aggregator(lambda: "aggregator", told.append)
     await until(lambda: len(told) == 2)
-    assert sorted(told) == ["aggregator", "aside"]
+    assert sorted(told) == ["aggregator", "pool"]
 
 
-async def test_a_failure_without_an_owner_is_a_fault_of_its_area(errands: Executor) -> None:
-    errands.run_in_pool(_fail, _bug)
-    errands.run_on_aggregator(_fail, _bug)
-    await until(lambda: len(errands.faults) == 2)
-    assert errands.faults == dict.fromkeys(("state", "aggregation"), "it does not work")
+async def test_failure_without_error_callback_becomes_fault(executor: Executor) -> None:
+    executor.run_in_pool(_fail, _bug)
+    executor.run_on_aggregator(_fail, _bug)
+    await until(lambda: len(executor.faults) == 2)
+    assert executor.faults == dict.fromkeys(("state", "aggregation"), "it does not work")
 
 
-async def test_a_failing_disk_is_one_fault_whatever_it_was_used_for(errands: Executor) -> None:
+async def test_storage_errors_share_one_fault_except_in_training(executor: Executor) -> None:
     for area in ("aggregation", "mesh", "state"):
-        errands.report_fault(area, StateError("disk full"))
-    errands.report_fault("training", StateError("the update can't be kept"))
-    errands.report_fault("checkpoint", StateError("nor can the checkpoint"))
-    own = {"training": "the update can't be kept", "checkpoint": "nor can the checkpoint"}
-    assert errands.faults == {"state": "disk full", **own}
+        executor.report_fault(area, StateError("disk full"))
+    executor.report_fault("training", StateError("can't store the update"))
+    executor.report_fault("checkpoint", StateError("can't store the checkpoint"))
+    own = {"training": "can't store the update", "checkpoint": "can't store the checkpoint"}
+    assert executor.faults == {"state": "disk full", **own}
 
 
-async def test_a_peer_can_not_fill_the_log(errands: Executor, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejections_are_logged_once_per_peer_and_reason(
+    executor: Executor, caplog: pytest.LogCaptureFixture
+) -> None:
     for _ in range(100):
-        errands.on_envelope_error("node1", RemoteError("it is cut"))
-    errands.on_envelope_error("node2", RemoteError("it is cut"))
+        executor.on_envelope_error("node1", RemoteError("truncated"))
+    executor.on_envelope_error("node2", RemoteError("truncated"))
     assert len(caplog.records) == 2
     assert "node1" in caplog.text
-    assert errands.faults == {}, "a peer's fault is none of this node"
-    errands.on_envelope_error("node1", ValueError("a bug of ours"))
-    assert errands.faults == {"mesh": "ValueError: a bug of ours"}
+    assert executor.faults == {}, "a peer's invalid input is not a local fault"
+    executor.on_envelope_error("node1", ValueError("a bug of ours"))
+    assert executor.faults == {"mesh": "ValueError: a bug of ours"}
 
 
-async def test_a_failure_goes_to_its_owner(errands: Executor) -> None:
+async def test_failure_reaches_error_callback(executor: Executor) -> None:
     failures: list[Exception] = []
-    errands.run_in_pool(_fail, _bug, failures.append)
-    errands.run_on_aggregator(_fail, _bug, failures.append)
+    executor.run_in_pool(_fail, _bug, failures.append)
+    executor.run_on_aggregator(_fail, _bug, failures.append)
     await until(lambda: len(failures) == 2)
-    assert errands.faults == {}
+    assert executor.faults == {}
 
 
-@pytest.mark.parametrize("way", ["aside", "on_aggregator"])
-async def test_a_bug_in_what_follows_reaches_the_loops_handler(errands: Executor, way: str) -> None:
+@pytest.mark.parametrize("method", ["run_in_pool", "run_on_aggregator"])
+async def test_bug_in_result_callback_reaches_loop_exception_handler(executor: Executor, method: str) -> None:
     bugs = _handled()
-    getattr(errands, way)(lambda: None, _bug)
+    getattr(executor, method)(lambda: None, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
-    assert errands.faults == {}
+    assert executor.faults == {}
 
 
-async def test_a_bug_in_an_owner_reaches_the_loops_handler(errands: Executor) -> None:
+async def test_bug_in_error_callback_reaches_loop_exception_handler(executor: Executor) -> None:
     bugs = _handled()
-    errands.run_in_pool(_fail, _bug, _bug)
+    executor.run_in_pool(_fail, _bug, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
 
 
-async def test_a_coroutine_that_fails_reaches_the_loops_handler(errands: Executor) -> None:
+async def test_failed_background_task_reaches_loop_exception_handler(executor: Executor) -> None:
     bugs = _handled()
 
     async def propose() -> None:
         raise StateError("consensus has ended")
 
-    errands.spawn(propose())
+    executor.spawn(propose())
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], StateError)
 
 
-async def test_a_fault_is_logged_once_and_its_end_too(errands: Executor, caplog: pytest.LogCaptureFixture) -> None:
+async def test_fault_and_recovery_are_each_logged_once(executor: Executor, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     for _ in range(3):
-        errands.report_fault("training", StateError("no data"))
+        executor.report_fault("training", StateError("no data"))
     assert [record.message for record in caplog.records] == ["training: no data"]
-    errands.report_fault("training", ValueError("shape"))
-    assert errands.faults == {"training": "ValueError: shape"}
-    errands.clear_fault("training")
-    errands.clear_fault("training")
-    assert caplog.records[-1].message == "training: works again"
+    executor.report_fault("training", ValueError("shape"))
+    assert executor.faults == {"training": "ValueError: shape"}
+    executor.clear_fault("training")
+    executor.clear_fault("training")
+    assert caplog.records[-1].message == "training: recovered"
     assert len(caplog.records) == 3
-    assert errands.faults == {}
+    assert executor.faults == {}
 
 
-async def test_an_unexpected_failure_is_logged_with_its_trace(
-    errands: Executor, caplog: pytest.LogCaptureFixture
+async def test_only_unexpected_failure_is_logged_with_traceback(
+    executor: Executor, caplog: pytest.LogCaptureFixture
 ) -> None:
-    errands.report_fault("training", ValueError("shape"))
-    errands.report_fault("state", StateError("disk full"))
+    executor.report_fault("training", ValueError("shape"))
+    executor.report_fault("state", StateError("disk full"))
     assert [record.exc_info is not None for record in caplog.records] == [True, False]
 
 
-async def test_close_ends_what_still_runs() -> None:
+async def test_close_cancels_background_tasks() -> None:
     worker = WorkerThread("aggregator")
-    errands, bugs, ended = Executor(worker, system_clock), _handled(), asyncio.Event()
+    executor, bugs, ended = Executor(worker, system_clock), _handled(), asyncio.Event()
     started = asyncio.Event()
 
     async def wait() -> None:
@@ -142,9 +144,9 @@ async def test_close_ends_what_still_runs() -> None:
         finally:
             ended.set()
 
-    errands.spawn(wait())
+    executor.spawn(wait())
     await started.wait()
-    await errands.close()
+    await executor.close()
     assert ended.is_set()
     assert bugs == []
     assert await worker.close(20.0)

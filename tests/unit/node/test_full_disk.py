@@ -1,4 +1,4 @@
-"""A full disk: the node waits, says so to systemd, the log and whoever asks, and goes on when there is space."""
+"""On a full disk, the node waits, reports that to systemd, the log and the API, and resumes when there is space."""
 
 import asyncio
 import errno
@@ -35,7 +35,7 @@ async def _until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_it_waits_and_goes_on(
+async def test_node_waits_on_full_disk_and_resumes_with_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -54,10 +54,9 @@ async def test_it_waits_and_goes_on(
     )
     await _until(lambda: notifier.said.count("WATCHDOG=1") > 2)
     assert notifier.said[:2] == ["STATUS=waiting: can't write /state/log: the disk is full; free some space", "READY=1"]
-    waits = (
-        "can't write /state/log: the disk is full; free some space; this node waits for space, and goes on by itself"
-    )
-    assert told == [waits]
+    [waits] = told
+    assert waits.startswith(str(FULL))
+    assert "waiting for space" in waits
     assert runs == [0]
     space[0] = True
     await asyncio.wait_for(task, 10)
@@ -66,7 +65,7 @@ async def test_it_waits_and_goes_on(
     assert [record.levelname for record in caplog.records] == ["ERROR", "INFO"]
 
 
-async def test_it_stops_while_it_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_can_be_stopped_while_waiting_for_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(full_disk, "has_space", lambda _: False)
     notifier, stop, runs = _Said(), asyncio.Event(), []
 
@@ -83,11 +82,11 @@ async def test_it_stops_while_it_waits(tmp_path: Path, monkeypatch: pytest.Monke
     assert runs == [1]
 
 
-async def test_any_other_fault_of_the_disk_ends_the_node(tmp_path: Path) -> None:
+async def test_other_disk_error_stops_node(tmp_path: Path) -> None:
     async def run() -> None:
         raise state_error("write", Path("/state/log"), OSError(errno.EIO, "I/O error"))
 
-    with pytest.raises(StateError, match="the disk reports an error"):
+    with pytest.raises(StateError, match="I/O error"):
         await run_with_full_disk_retry(
             run,
             state=tmp_path,
@@ -97,12 +96,12 @@ async def test_any_other_fault_of_the_disk_ends_the_node(tmp_path: Path) -> None
         )
 
 
-def test_the_probe_tells_space_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_has_space_detects_full_disk_and_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert has_space(tmp_path)
     monkeypatch.setattr(full_disk, "write_fully", _no_space)
     assert not has_space(tmp_path)
     assert list(tmp_path.iterdir()) == []
-    with pytest.raises(StateError, match="can't write in"):
+    with pytest.raises(StateError, match=r"can't write to .*/none"):
         has_space(tmp_path / "none")
 
 
@@ -111,5 +110,5 @@ def _no_space(handle: int, content: bytes) -> None:
 
 
 @pytest.mark.parametrize(("number", "full"), [(errno.ENOSPC, True), (errno.EDQUOT, True), (errno.EIO, False)])
-def test_a_full_disk_is_an_error_of_its_own(number: int, full: bool) -> None:
+def test_enospc_and_edquot_map_to_disk_full_error(number: int, full: bool) -> None:
     assert isinstance(state_error("write", Path("x"), OSError(number, "x")), DiskFullError) is full

@@ -1,4 +1,4 @@
-"""What happened, for people: from the log, from memory, and from what the studies remember."""
+"""``History``: the operator's list of events, merged from recorded events and the studies' state."""
 
 from appliance.common.ids import compute_digest
 from appliance.common.model_metadata import GlobalModel
@@ -16,7 +16,7 @@ def _texts(history: History, *studies: StudyState) -> list[str]:
     return [event.text for event in history.events(studies)]
 
 
-def test_who_did_what_in_its_order() -> None:
+def test_events_are_merged_in_time_order() -> None:
     history = History()
     history.add(50.0, "node2 leads term 3")
     changes: dict[float, Change] = {
@@ -37,19 +37,19 @@ def test_who_did_what_in_its_order() -> None:
         "node1 starts the study loans",
         "node1 approves the study loans",
         "node2 leads term 3",
-        "loans goes back to version 0: an operator asked for it",
-        "node1 has the study loans pause",
+        "loans rolled back to version 0: an operator asked for it",
+        "node1 pauses the study loans",
     ]
 
 
-def test_who_came_and_went() -> None:
+def test_membership_changes_are_recorded() -> None:
     history = History()
     for at, members in enumerate((["a", "b"], ["a", "b", "c"], ["a", "b", "c"], ["c"])):
         history.record_members(members, float(at))
-    assert _texts(history) == ["c joins the cluster", "a and b leave the cluster"]
+    assert _texts(history) == ["c joined the cluster", "a and b left the cluster"]
 
 
-def test_it_does_not_grow() -> None:
+def test_history_is_bounded() -> None:
     history = History()
     for at in range(2 * MAX_EVENTS):
         history.add(float(at), f"event {at}")

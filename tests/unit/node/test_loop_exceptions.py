@@ -1,4 +1,4 @@
-"""What the event loop reports: a bug ends the node, what the system reports does not."""
+"""The event loop's exception handler: a bug stops the node, but an OSError does not."""
 
 import asyncio
 import errno
@@ -10,20 +10,20 @@ from appliance.common.clock import system_clock
 from appliance.node.wiring import stop_on_bugs
 
 
-async def test_a_bug_ends_the_node(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unexpected_exception_stops_node(caplog: pytest.LogCaptureFixture) -> None:
     stop, bugs = asyncio.Event(), list[Exception]()
     stop_on_bugs(stop, bugs, system_clock)
-    bug = ValueError("nobody expected it")
+    bug = ValueError("unexpected")
     asyncio.get_running_loop().call_exception_handler({"message": "a task failed", "exception": bug})
     assert stop.is_set()
     assert bugs == [bug]
-    assert "a bug ends this node" in caplog.text
+    assert [(record.levelname, "bug" in record.getMessage()) for record in caplog.records] == [("CRITICAL", True)]
 
 
-async def test_a_stranger_who_uses_up_all_descriptors_does_not_end_the_node(caplog: pytest.LogCaptureFixture) -> None:
+async def test_file_descriptor_exhaustion_is_logged_once_and_not_fatal(caplog: pytest.LogCaptureFixture) -> None:
     stop, bugs = asyncio.Event(), list[Exception]()
     stop_on_bugs(stop, bugs, system_clock)
-    for _ in range(3):  # asyncio says it again each second
+    for _ in range(3):  # asyncio reports it every second
         error = OSError(errno.EMFILE, "Too many open files")
         message = "socket.accept() out of system resource"
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})

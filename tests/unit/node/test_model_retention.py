@@ -1,4 +1,4 @@
-"""Which models stay on a disk: proposed ones while they may be committed (invariant 3), the newest, and the best."""
+"""Model retention: a node keeps proposals that may still be committed (invariant 3), the latest models and the best."""
 
 import msgspec
 
@@ -12,7 +12,7 @@ from tests.unit.node.cores import START, STUDY, ask, close_round, commit, follow
 from tests.unit.rounds.entries import model
 
 
-def test_a_proposed_stays_while_its_leader_may_commit_it() -> None:
+def test_proposal_is_retained_while_its_term_can_commit_it() -> None:
     core = new_core()
     follow(core, "node1", 1)
     proposed = model(1, "proposed")
@@ -24,7 +24,7 @@ def test_a_proposed_stays_while_its_leader_may_commit_it() -> None:
     assert proposed.digest in core.stored
 
 
-def test_a_proposed_goes_once_a_later_term_has_committed() -> None:
+def test_proposal_is_pruned_once_later_term_commits() -> None:
     core = new_core()
     follow(core, "node1", 1)
     proposed = model(1, "proposed")
@@ -35,7 +35,7 @@ def test_a_proposed_goes_once_a_later_term_has_committed() -> None:
     assert proposed.digest not in core.stored
 
 
-def test_a_proposed_that_is_committed_stays_as_one_of_the_newest() -> None:
+def test_committed_proposal_is_retained_as_recent_model() -> None:
     core = new_core()
     follow(core, "node1", 1)
     core.on_model_stored(model(0).digest, START)
@@ -44,8 +44,8 @@ def test_a_proposed_that_is_committed_stays_as_one_of_the_newest() -> None:
     assert model(0).digest in core.stored
 
 
-def test_a_proposed_found_on_disk_after_a_restart_stays_too() -> None:
-    """The node died after storing it in term 5, and can't know what became of it."""
+def test_proposal_found_on_disk_after_restart_is_retained() -> None:
+    """The node crashed after storing it in term 5, so it can't know whether it was committed."""
     proposed = model(2, "proposed").digest
     core = new_core(term=5, stored=frozenset({model(0).digest, model(1).digest, proposed}))
     replay = [commit(model(0), 3), commit(model(1, term=5), 5)]
@@ -56,8 +56,8 @@ def test_a_proposed_found_on_disk_after_a_restart_stays_too() -> None:
     assert removed(core.on_entries_committed([commit(model(3, term=6), 6)], START)) == {proposed}
 
 
-def test_a_proposed_outlives_its_study_though_an_earlier_model_had_the_same_bytes() -> None:
-    """After a rollback, the same updates come again. A random history's leader had removed what it was proposing."""
+def test_proposal_equal_to_earlier_model_survives_study_deletion() -> None:
+    """A rollback can reproduce an earlier model. In a chaos test, the leader pruned the model that it proposed."""
     core = new_core(members=1)
     leading_from(core, 2)
     close_round(core, accuracy=0.5, proposed=model(1))
@@ -66,11 +66,11 @@ def test_a_proposed_outlives_its_study_though_an_earlier_model_had_the_same_byte
     assert core.aggregator.phase is AggregatorPhase.COMMITTING
     again = msgspec.structs.replace(model(3, term=2), digest=model(1).digest)
     gone = removed(core.on_entries_committed([commit(again, 2)], START))
-    assert gone == {model(1).digest, model(2).digest}, "it is left out, and nobody needs it any more"
+    assert gone == {model(1).digest, model(2).digest}, "the entry is ignored, so the model is not needed"
 
 
-def test_a_study_that_was_deleted_and_started_again_keeps_its_first_model_through_a_restart() -> None:
-    """Equal studies have equal first models. Found by a random history: every node had removed the bytes."""
+def test_initial_model_shared_with_deleted_study_survives_log_replay() -> None:
+    """Identical studies have identical initial models. In a chaos test, every node pruned the shared model."""
     first = model(0).digest
     again = StartStudy(msgspec.structs.replace(STUDY, name="again"), InitialModel(first))
     history = [
@@ -85,7 +85,7 @@ def test_a_study_that_was_deleted_and_started_again_keeps_its_first_model_throug
     assert removed(core.on_entries_committed([ask(SetStudyState("again", "delete"))], START)) == {first}
 
 
-def test_only_the_newest_committed_models_stay() -> None:
+def test_only_latest_committed_models_are_retained() -> None:
     core = new_core()
     gone: list[Digest] = []
     for round_ in range(8 + 3):
@@ -95,13 +95,13 @@ def test_only_the_newest_committed_models_stay() -> None:
     assert core.stored == {model(round_).digest for round_ in range(3, 8 + 3)}
 
 
-def test_what_is_found_damaged_is_not_answered_for_any_more() -> None:
+def test_corrupt_model_is_dropped_from_stored_set() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     core.on_models_removed(frozenset({model(0).digest}))
     assert core.stored == frozenset()
 
 
-def test_the_best_model_stays_too() -> None:
+def test_best_model_is_retained() -> None:
     core = new_core(models=Models(keep=2, hourly=0, daily=0))
     for round_ in range(16):
         judged = Metrics(0.9 if round_ == 4 else 0.5, 1.0, 10)

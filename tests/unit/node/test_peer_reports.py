@@ -1,4 +1,4 @@
-"""What nodes tell of themselves: each word of a peer is checked, and counts for that peer alone."""
+"""Node reports: every field is validated, and a report affects only the view of its sender."""
 
 import math
 from datetime import UTC, datetime, timedelta
@@ -20,12 +20,12 @@ PLACES = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c
 
 
 def condition(**changes: object) -> NodeReport:
-    """Return what a node whose clock is right tells."""
+    """Return the report of a node whose clock is correct."""
     made = NodeReport("bank", "0.2.0", at=NOW.timestamp(), certificate_ends=(NOW + timedelta(days=30)).timestamp())
     return msgspec.structs.replace(made, **changes)
 
 
-def test_what_is_known_of_each_machine() -> None:
+def test_views_combine_addresses_and_reports() -> None:
     conditions = PeerReports()
     conditions.on_report("b", condition(version="0.1.9", disk_free=5, disk_total=9), NOW)
     views = conditions.views("a", condition(), PLACES)
@@ -37,16 +37,16 @@ def test_what_is_known_of_each_machine() -> None:
     assert (views["b"].certificate_expires_in_days, views["a"].disk) == (30.0, None)
 
 
-def test_a_message_that_waited_makes_no_clock_wrong() -> None:
+def test_single_delayed_report_is_not_clock_skew() -> None:
     conditions = PeerReports()
     for delay_s in (0, 300):
         conditions.on_report("b", condition(), NOW + timedelta(seconds=delay_s))
         assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == 0.0
     conditions.on_report("b", condition(), NOW + timedelta(seconds=300))
-    assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == -300.0, "twice is no accident"
+    assert conditions.views("a", condition(), PLACES)["b"].clock_ahead_s == -300.0, "two late reports indicate skew"
 
 
-def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
+def test_report_is_due_periodically_on_change_and_for_new_peer() -> None:
     conditions, peers = PeerReports(), ("b", "c")
 
     def told(seconds: float, *came: str, **changes: object) -> tuple[str, ...]:
@@ -60,7 +60,7 @@ def test_all_are_told_from_time_to_time_and_who_comes_at_once() -> None:
     assert told(3.0 + REPORT_INTERVAL_S, lacks="trainer") == peers
 
 
-def test_who_has_left_is_forgotten() -> None:
+def test_report_of_removed_peer_is_dropped() -> None:
     conditions = PeerReports()
     conditions.on_report("gone", condition(), NOW)
     conditions.due_recipients(condition(), ["b"], [], Monotonic(0.0))
@@ -79,13 +79,13 @@ def test_who_has_left_is_forgotten() -> None:
         {"lacks": "sleep"},
     ],
 )
-def test_a_peer_can_say_nothing_else(changes: dict[str, object]) -> None:
+def test_report_with_invalid_field_is_rejected(changes: dict[str, object]) -> None:
     assert decode_mesh(encode(condition())) == condition()
     with pytest.raises(RemoteError):
         decode_mesh(encode(condition(**changes)))
 
 
-def test_a_service_is_what_systemd_runs_in_the_packages_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_is_service_requires_systemd_and_installed_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     monkeypatch.setenv("INVOCATION_ID", "of the shell's session")
     assert not is_service(INSTALLED)

@@ -1,4 +1,4 @@
-"""Something new waits for the member with the oldest version, and whoever asks for it is told which one that is."""
+"""``PeerVersions``: a new feature is rejected until the cluster is upgraded, and the error names outdated members."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -22,46 +22,41 @@ KEY = "privacy.epsilon = 1.0"
 STUDY = Study("s", privacy=Privacy(epsilon=1.0))
 
 
-def cluster(told: dict[NodeName, int], *silent: NodeName, committed: int = 1) -> PeerVersions:
-    """Return what this node knows of its peers: what some have told, and nothing of others."""
+def cluster(protocols: dict[NodeName, int], *silent: NodeName, committed: int = 1) -> PeerVersions:
+    """Return a ``PeerVersions`` whose peers have reported these protocol versions, except the ``silent`` ones."""
     conditions = PeerReports()
-    for peer, number in told.items():
+    for peer, number in protocols.items():
         conditions.on_report(peer, NodeReport("c", f"0.{number}.0", at=0.0, certificate_ends=0.0), NOW)
     core, mesh = (
         SimpleNamespace(studies=SimpleNamespace(protocol=committed)),
-        SimpleNamespace(peers={*told, *silent}, protocols=told),
+        SimpleNamespace(peers={*protocols, *silent}, peer_protocols=protocols),
     )
     return PeerVersions(cast(Any, core), cast(Any, mesh), conditions)
 
 
 @pytest.fixture(autouse=True)
-def _of_the_future(monkeypatch: pytest.MonkeyPatch) -> None:
+def _future_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_reports, "PROTOCOL_VERSION", NEWEST)
     monkeypatch.setitem(versioning.FEATURE_VERSIONS, KEY, 2)
 
 
 @pytest.mark.parametrize(
-    ("found", "sentence"),
+    ("versions", "pattern"),
     [
-        (cluster({"b": 1, "c": 2}), f"b runs 0.1.0, which doesn't know {KEY}: upgrade it first"),
-        (cluster({"b": 1, "c": 1, "d": 3}), f"b and c run versions that don't know {KEY}: upgrade them first"),
-        (
-            cluster({"c": 2}, "b"),
-            f"{KEY} is new, and this node has not heard yet which version runs on b: start p2pfl-node there, or try "
-            "again in a minute",
-        ),
+        (cluster({"b": 1, "c": 2}), rf"^b runs 0\.1\.0, .* {KEY}: upgrade it"),
+        (cluster({"b": 1, "c": 1, "d": 3}), rf"^b and c run .* {KEY}: upgrade them"),
+        (cluster({"c": 2}, "b"), rf"^{KEY} .* version of b is not known"),
     ],
 )
-def test_who_is_too_old_is_named(found: PeerVersions, sentence: str) -> None:
-    for asked in (STUDY, StartStudy(STUDY, InitialModel("sha256:" + "0" * 64))):
-        with pytest.raises(OperatorError) as refused:
-            found.check(asked)
-        assert str(refused.value) == sentence
-    found.check(Study("s"))
+def test_error_names_outdated_peers(versions: PeerVersions, pattern: str) -> None:
+    for request in (STUDY, StartStudy(STUDY, InitialModel("sha256:" + "0" * 64))):
+        with pytest.raises(OperatorError, match=pattern):
+            versions.check(request)
+    versions.check(Study("s"))
 
 
-@pytest.mark.parametrize("told", [1, 2, NEWEST])
-def test_only_the_committed_protocol_allows_a_new_key(told: int) -> None:
-    with pytest.raises(OperatorError, match="upgrade it first" if told == 1 else "member finalize"):
-        cluster({"b": told}).check(STUDY)
-    cluster({"b": told}, "silent", committed=2).check(STUDY)
+@pytest.mark.parametrize("protocol", [1, 2, NEWEST])
+def test_new_feature_requires_committed_protocol_version(protocol: int) -> None:
+    with pytest.raises(OperatorError, match="upgrade it first" if protocol == 1 else "member finalize"):
+        cluster({"b": protocol}).check(STUDY)
+    cluster({"b": protocol}, "silent", committed=2).check(STUDY)

@@ -1,4 +1,4 @@
-"""``check`` refuses what a start would refuse, and what nobody could reach; it names the file and the key."""
+"""Preflight checks reject a configuration that can't start or is unreachable, and name the file and the key."""
 
 import os
 import socket
@@ -24,7 +24,7 @@ FILE = Path("node.toml")
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
-    """Node0 of three that was never started, on a machine with a network."""
+    """The configuration of node0 of three, never started, on a machine with a network."""
     monkeypatch.setattr(preflight, "_has_network", lambda: True)
     return load(create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0])
 
@@ -35,20 +35,20 @@ def _at(config: Config, **hosts: str) -> Config:
 
 
 def _run_once(config: Config) -> None:
-    """Leave a log with one entry, as a node that has been in the cluster has."""
+    """Write a log with one entry, as if the node had run before."""
     with ConsensusLog(config.state / "consensus") as log:
         log.save(HardState(1, "node0"), None, None, [Entry(1, 1, "leads", b"node0")])
 
 
-def test_a_new_node_can_start(config: Config) -> None:
+def test_new_node_passes_without_side_effects(config: Config) -> None:
     identity, doubts = run_preflight(config, FILE)
     assert (identity.node, doubts) == ("node0", [])
     assert not (config.state / "consensus").exists(), "nothing is changed"
 
 
-def test_a_name_of_the_cluster_that_the_others_do_not_have(config: Config) -> None:
+def test_cluster_name_that_differs_from_ca_is_rejected(config: Config) -> None:
     wrong = replace(config, cluster=replace(config.cluster, name="p2pfi"))
-    with pytest.raises(ConfigurationError, match=r"^node.toml: cluster.name: is p2pfi, .* that of p2pfl;"):
+    with pytest.raises(ConfigurationError, match=r"^node.toml: cluster.name: is p2pfi, .* belongs to p2pfl;"):
         run_preflight(wrong, FILE)
 
 
@@ -61,21 +61,21 @@ def _nobody_to_ask(*_: object, **__: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "said"),
+    ("hosts", "expected"),
     [
-        ({"node1": "0.0.0.0"}, "cluster.members.node1.host: 0.0.0.0 is the address of no machine"),  # noqa: S104
-        ({"node1": "::"}, "cluster.members.node1.host: :: is the address of no machine"),
-        ({"node2": "192.0.2.7"}, "cluster.members.node1.host: 127.0.0.1 is each machine itself"),
+        ({"node1": "0.0.0.0"}, "cluster.members.node1.host: 0.0.0.0 is not a unicast"),  # noqa: S104
+        ({"node1": "::"}, "cluster.members.node1.host: :: is not a unicast"),
+        ({"node2": "192.0.2.7"}, "cluster.members.node1.host: 127.0.0.1 is a loopback"),
         ({"node0": "192.0.2.7"}, "cluster.members.node0.host: 192.0.2.7 is not an address of this machine"),
     ],
 )
-def test_addresses_at_which_nobody_is_reached(config: Config, hosts: dict[str, str], said: str) -> None:
+def test_unreachable_address_is_rejected(config: Config, hosts: dict[str, str], expected: str) -> None:
     with pytest.raises(ConfigurationError) as refused:
         run_preflight(_at(config, **hosts), FILE)
-    assert str(refused.value).startswith(f"node.toml: {said}")
+    assert str(refused.value).startswith(f"node.toml: {expected}")
 
 
-def test_a_name_without_a_machine(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_host_name_is_rejected_unless_dns_is_down(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     real = socket.getaddrinfo
 
     def answered(how: Callable[..., None]) -> Callable[..., object]:
@@ -83,24 +83,24 @@ def test_a_name_without_a_machine(config: Config, monkeypatch: pytest.MonkeyPatc
 
     named = _at(config, node2="nowhere")
     monkeypatch.setattr(socket, "getaddrinfo", answered(_unknown))
-    with pytest.raises(ConfigurationError, match=r"cluster.members.node2.host: there is no machine called nowhere"):
+    with pytest.raises(ConfigurationError, match=r"cluster.members.node2.host: can't resolve .* nowhere"):
         run_preflight(named, FILE)
-    with pytest.raises(ConfigurationError, match=r"cluster.members.node0.host: there is no machine called nowhere"):
+    with pytest.raises(ConfigurationError, match=r"cluster.members.node0.host: can't resolve .* nowhere"):
         run_preflight(_at(config, node0="nowhere"), FILE)
     monkeypatch.setattr(socket, "getaddrinfo", answered(_nobody_to_ask))
     assert run_preflight(named, FILE)[1] == []
 
 
-def test_a_node_that_has_run_may_name_members_that_have_left(config: Config) -> None:
+def test_bad_peer_address_is_only_warning_after_first_run(config: Config) -> None:
     _run_once(config)
     [doubt] = run_preflight(_at(config, node1="0.0.0.0"), FILE)[1]  # noqa: S104
     assert doubt.startswith("node.toml: cluster.members.node1.host")
 
 
-def test_a_port_that_is_in_use(config: Config) -> None:
+def test_port_in_use_is_rejected(config: Config) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", config.me.consensus_port))
-        run_preflight(config, FILE)  # only the engine raftos uses it
+        run_preflight(config, FILE)  # only the raftos engine uses this port
     in_use = pytest.raises(ConfigurationError, match=r"cluster.members.node0.mesh_port: port \d+ is in use")
     with socket.create_server(("127.0.0.1", config.me.mesh_port)), in_use:
         run_preflight(config, FILE)
@@ -109,7 +109,7 @@ def test_a_port_that_is_in_use(config: Config) -> None:
         run_preflight(same, FILE)
 
 
-def test_the_ports_of_a_running_node_are_its_own(config: Config) -> None:
+def test_ports_of_running_node_are_not_reported_as_in_use(config: Config) -> None:
     handle = lock_directory(config.state)
     try:
         with socket.create_server((config.me.host, config.me.mesh_port)):
@@ -118,14 +118,14 @@ def test_the_ports_of_a_running_node_are_its_own(config: Config) -> None:
         os.close(handle)
 
 
-def test_a_damaged_log(config: Config) -> None:
+def test_log_without_vote_file_is_rejected(config: Config) -> None:
     _run_once(config)
     log = config.state / "consensus" / "log"
     content = log.read_bytes()
     run_preflight(config, FILE)
     assert log.read_bytes() == content
     (config.state / "consensus" / "vote").unlink()
-    with pytest.raises(StateError, match=rf"^{config.state}/consensus/vote is missing or empty beside a log"):
+    with pytest.raises(StateError, match=rf"^{config.state}/consensus/vote is missing"):
         run_preflight(config, FILE)
 
 
@@ -139,7 +139,9 @@ def _refusal(config: Config) -> str:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize("hidden", ["state/consensus/log", "tls/node.pem"])
-def test_files_that_the_service_can_not_read(config: Config, hidden: str, as_nobody: Callable[..., str]) -> None:
+def test_file_unreadable_by_service_user_is_rejected(
+    config: Config, hidden: str, as_nobody: Callable[..., str]
+) -> None:
     _run_once(config)
     home = config.state.parent
     assert as_nobody(home, lambda: _refusal(config)) == ""
@@ -150,7 +152,7 @@ def test_files_that_the_service_can_not_read(config: Config, hidden: str, as_nob
 
 @pytest.fixture
 def as_nobody(tmp_path: Path) -> Callable[[Path, Callable[[], str]], str]:
-    """Return what does a deed as a user who owns a folder and nothing else."""
+    """Return a function that runs a callable as an unprivileged user who owns only the given directory."""
     user = 65534
 
     def do(home: Path, deed: Callable[[], str]) -> str:

@@ -1,4 +1,4 @@
-"""``p2pfl-node member recover`` on what a released version has stored, on disks that fail, and where it can't work."""
+"""``p2pfl-node member recover``: on a released version's state, with disk failures, and where it is impossible."""
 
 import errno
 import os
@@ -38,7 +38,7 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def home(stored: Path, tmp_path: Path) -> Path:
-    """The folder of a stopped node."""
+    """The directory of a stopped node."""
     return Path(shutil.copytree(stored, tmp_path / NODE))
 
 
@@ -57,7 +57,7 @@ def files(folder: Path) -> dict[str, bytes]:
 
 
 def begun(home: Path) -> tuple[Raft, Studies]:
-    """Return what the node is once it has started, and which studies it has."""
+    """Start Raft from the node's log; return it with the restored studies."""
     with ConsensusLog(home / "state/consensus") as log:
         raft = Raft(
             node=NODE,
@@ -75,19 +75,20 @@ def begun(home: Path) -> tuple[Raft, Studies]:
     return raft, Studies.decode(restored.state)
 
 
-def test_it_first_says_what_the_node_knows(home: Path) -> None:
+def test_dry_run_describes_state_and_changes_nothing(home: Path) -> None:
     before = files(home / "state/consensus")
     result = recover(home)
     assert result.exit_code == 0, result.output
     first, *rest = result.output.splitlines()
-    assert first.startswith("node1 knows all up to term ")
+    assert first.startswith("node1 has the log up to term ")
     assert any(line.startswith("  loans: version ") for line in rest)
-    assert "Nothing is changed. The cluster's other members are node0 and node2." in result.output
+    assert "Nothing was changed" in result.output
+    assert "node0 and node2" in result.output
     assert files(home / "state/consensus") == before
     assert not list((home / "state").glob("consensus.*"))
 
 
-def test_the_node_then_leads_alone_with_all_that_it_knew(home: Path) -> None:
+def test_recovered_node_leads_alone_with_all_studies(home: Path) -> None:
     before, said = files(home / "state/consensus"), recover(home).output
     result = recover(home, "--yes")
     assert result.exit_code == 0, result.output
@@ -98,18 +99,18 @@ def test_the_node_then_leads_alone_with_all_that_it_knew(home: Path) -> None:
         head = study.lineage.head
         assert f"  {name}: {'no model yet' if head is None else f'version {head.version}'}\n" in said
     assert files(home / "state/consensus.former") == before
-    # Once more, from there.
+    # Recover again from the recovered state.
     assert recover(home, "--yes").exit_code == 0
     assert begun(home)[0].term == 2 * RECOVERY_TERM_STEP + 1
     assert files(home / "state/consensus.former") == before
 
 
 class _PowerLossError(BaseException):
-    """Nothing catches it."""
+    """A simulated power loss. No handler in the product catches it."""
 
 
 def _failures(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> Iterator[int]:
-    """Have one write after another fail. The first one that comes after is that of a log that is opened."""
+    """Make each write fail in turn, except the first, which happens when the log is opened."""
     real = os.replace
     for failing in range(2, 6):
         count = 0
@@ -126,7 +127,7 @@ def _failures(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> Iterator
         monkeypatch.undo()
 
 
-def test_a_disk_that_fails_leaves_all_as_it_was(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_failure_leaves_state_unchanged(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = files(home / "state/consensus")
     for _ in _failures(monkeypatch, OSError(errno.ENOSPC, "full")):
         assert "the disk is full; free some space" in refusal(home, "--yes")
@@ -134,7 +135,7 @@ def test_a_disk_that_fails_leaves_all_as_it_was(home: Path, monkeypatch: pytest.
         assert not list((home / "state").glob("consensus.*"))
 
 
-def test_a_power_loss_leaves_all_as_it_was(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_loss_leaves_state_unchanged(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = files(home / "state/consensus")
     for _ in _failures(monkeypatch, _PowerLossError()):
         with pytest.raises(_PowerLossError):
@@ -144,35 +145,33 @@ def test_a_power_loss_leaves_all_as_it_was(home: Path, monkeypatch: pytest.Monke
     assert begun(home)[0].role is Role.LEADER
 
 
-def test_a_node_that_runs_is_left_alone(home: Path) -> None:
+def test_recovery_is_rejected_while_node_runs(home: Path) -> None:
     handle = lock_directory(home / "state")
     try:
-        assert refusal(home) == (
-            f"{home}/state is used by another process; stop it, or give this node a folder of its own"
-        )
+        assert refusal(home).startswith(f"{home}/state is in use")
     finally:
         os.close(handle)
 
 
-def test_a_node_without_a_log_can_recover_nothing(home: Path) -> None:
+def test_recovery_is_rejected_without_log(home: Path) -> None:
     shutil.rmtree(home / "state/consensus")
-    assert "node1 knows nothing of a cluster; recover another node that is left" in refusal(home, "--yes")
+    assert "has no log, so node1" in refusal(home, "--yes")
     shutil.rmtree(home / "state")
-    assert "node1 knows nothing of a cluster; recover another node that is left" in refusal(home, "--yes")
+    assert "has no log, so node1" in refusal(home, "--yes")
     assert not load(home / "node.toml").state.exists()
 
 
-def test_the_engine_raftos_can_recover_nothing(home: Path) -> None:
+def test_recovery_is_rejected_with_raftos_engine(home: Path) -> None:
     file, secret = home / "node.toml", home / "secret"
     secret.write_bytes(bytes(32))
     config = load(file)
     raftos = replace(config.consensus, engine="raftos", raftos_secret=secret)
     file.write_text(template.render(replace(config, consensus=raftos)))
-    assert refusal(home) == "the engine raftos can't begin a new cluster with what it knows"
+    assert "raftos engine does not support" in refusal(home)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files to others")
-def test_what_root_writes_is_for_the_service(home: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
+def test_recovery_as_root_preserves_file_ownership(home: Path) -> None:
     for path in (home / "state", *(home / "state").rglob("*")):
         os.chown(path, 1234, 1234)
     assert recover(home, "--yes").exit_code == 0
@@ -180,9 +179,9 @@ def test_what_root_writes_is_for_the_service(home: Path) -> None:
     assert {path.stat().st_uid for path in (folder, *folder.iterdir(), home / "state/consensus.former")} == {1234}
 
 
-def test_a_damaged_log_stays_as_it_is(home: Path) -> None:
+def test_corrupt_log_is_rejected_and_left_unchanged(home: Path) -> None:
     log = home / "state/consensus/log"
     log.write_bytes(log.read_bytes()[:100] + b"damaged" + log.read_bytes()[107:])
     before = files(home / "state/consensus")
-    assert "log is damaged" in refusal(home, "--yes")
+    assert "log is corrupt" in refusal(home, "--yes")
     assert files(home / "state/consensus") == before

@@ -1,4 +1,4 @@
-"""Going back to an earlier model: an operator asks for it, or the newest one is much worse."""
+"""Rollback to an earlier model: at an operator's request, or because the latest model is much worse than the best."""
 
 import pytest
 
@@ -19,32 +19,32 @@ def rollback(version: int, to: int) -> GlobalModel:
     return model(version, f"m{to}", base=f"m{version - 1}", rolled_back_to=to, updates=0, samples=0)
 
 
-def test_a_rollback_that_cannot_be_is_refused_with_the_reason() -> None:
+def test_impossible_rollback_is_rejected_with_reason() -> None:
     core = new_core(models=Models(keep=3))
     with pytest.raises(OperatorError, match="version 0 is not in the lineage"):
         core.roll_back(0, START)
     leading_from(core, 5)
     for version, why in {
         9: "version 9 is not in the lineage",
-        5: "version 5, the newest, has the bytes of version 5 already",
-        1: "the bytes of version 1 are not on this node",
+        5: "already identical to version 5",
+        1: "version 1 is not stored",
     }.items():
         with pytest.raises(OperatorError, match=why):
             core.roll_back(version, START)
     assert do.RestoreModel(2, 6, model(3).digest) in core.roll_back(3, START)
-    with pytest.raises(OperatorError, match="a rollback to version 3 is under way"):
+    with pytest.raises(OperatorError, match="version 3 is in progress"):
         core.roll_back(4, START)
 
 
-def test_a_leader_that_hands_over_takes_no_rollback() -> None:
+def test_rollback_is_rejected_during_leadership_transfer() -> None:
     core = new_core()
     leading_from(core, 2)
     core.resign(START)
-    with pytest.raises(OperatorError, match="leadership is moving"):
+    with pytest.raises(OperatorError, match="leadership transfer"):
         core.roll_back(1, START)
 
 
-def test_rounds_go_on_from_the_model_that_came_back() -> None:
+def test_next_round_starts_from_restored_model() -> None:
     core = new_core()
     leading_from(core, 2)
     core.roll_back(1, START)
@@ -55,8 +55,8 @@ def test_rounds_go_on_from_the_model_that_came_back() -> None:
     assert core.aggregator.rollback is None
 
 
-def test_what_is_asked_for_stays_while_a_round_is_being_committed_before() -> None:
-    """The round's own commit makes it too old to be kept; and settles all else that this leader stored."""
+def test_rollback_target_is_retained_while_earlier_round_commits() -> None:
+    """That commit moves the target out of the retention window, and decides this leader's other proposals."""
     core = new_core(members=1, models=Models(keep=2))
     leading_from(core, 2)
     core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
@@ -71,8 +71,8 @@ def test_what_is_asked_for_stays_while_a_round_is_being_committed_before() -> No
     assert core.stored == {model(version).digest for version in (1, 2, 3)}
 
 
-def test_an_old_model_that_this_node_said_it_holds_stays_until_it_is_decided() -> None:
-    """Invariant 3: entries that a slow node hears of later make it too old, and it was counted on."""
+def test_acknowledged_rollback_target_is_retained_until_decided() -> None:
+    """Invariant 3: the leader counts on this copy, though entries that a slow node applies later would prune it."""
     core = new_core(models=Models(keep=2))
     for round_ in range(2):
         core.on_model_stored(model(round_).digest, START)
@@ -89,7 +89,7 @@ def test_an_old_model_that_this_node_said_it_holds_stays_until_it_is_decided() -
     assert model(0).digest in core.stored
 
 
-def test_the_cluster_goes_back_from_a_model_that_is_much_worse_than_the_best() -> None:
+def test_model_much_worse_than_best_triggers_rollback() -> None:
     core = new_core(members=1, study=WATCHFUL)
     leading_from(core, 2, judged=Metrics(0.9, 0.3, 10))
     assert close_round(core, 0.5) == [do.RestoreModel(2, 3, model(1).digest)]
@@ -99,11 +99,11 @@ def test_the_cluster_goes_back_from_a_model_that_is_much_worse_than_the_best() -
     assert proposed.judged == Metrics(0.5, 1.0, 10)
     assert proposed.because.startswith("accuracy went from 0.9 (version 1) to 0.5 (version 2)")
     actions = core.on_entries_committed([commit(proposed, 2)], START)
-    assert model(3, "dropped").digest in removed(actions), "what was made and dropped doesn't pile up"
+    assert model(3, "dropped").digest in removed(actions), "the discarded aggregate is pruned"
     assert opened(actions) == [(4, model(1).digest)]
 
 
-def test_a_best_model_that_is_not_here_is_no_way_back() -> None:
+def test_no_rollback_if_best_model_is_not_stored() -> None:
     core = new_core(members=1, study=WATCHFUL)
     leading_from(core, 2, judged=Metrics(0.9, 0.3, 10))
     core.on_models_removed(frozenset({model(0).digest, model(1).digest}))

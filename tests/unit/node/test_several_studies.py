@@ -1,4 +1,4 @@
-"""The leader turns from one study to the next."""
+"""Scheduling of several studies on the leader."""
 
 from typing import Literal
 
@@ -32,12 +32,12 @@ OTHER = replace(STUDY, name="other")
 
 
 def _both(core: NodeCore) -> None:
-    """Start another study, which all members approve, after the first one's first model."""
+    """Commit the first study's initial model, then start a second study that all members approve."""
     decisions = [ask(SetApproval("other", OTHER.digest, approves=True), f"node{index}") for index in (1, 2)]
     core.on_entries_committed([commit(model(0)), ask(StartStudy(OTHER, FIRST), "node0"), *decisions], START)
 
 
-def test_a_leader_without_a_study_begins_with_the_first_one_that_is_approved() -> None:
+def test_idle_leader_starts_study_once_it_is_approved() -> None:
     core = new_core(study=None, stored=frozenset({FIRST.digest}))
     lead(core)
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
@@ -48,7 +48,7 @@ def test_a_leader_without_a_study_begins_with_the_first_one_that_is_approved() -
 
 
 @pytest.mark.parametrize("to", ["pause", "stop", "delete"])
-def test_the_next_study_begins_as_soon_as_the_present_one_ends(to: Literal["pause", "stop", "delete"]) -> None:
+def test_next_study_starts_when_current_one_ends(to: Literal["pause", "stop", "delete"]) -> None:
     core = new_core(stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
@@ -59,7 +59,7 @@ def test_the_next_study_begins_as_soon_as_the_present_one_ends(to: Literal["paus
     assert do.RestoreModel(1, 1, FIRST.digest) in core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
 
 
-def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> None:
+def test_leader_continues_when_study_of_its_proposal_is_deleted() -> None:
     core = new_core(members=1)
     leading_from(core, 2)
     made = close_round(core, 0.5)
@@ -72,7 +72,7 @@ def test_a_leader_goes_on_when_the_study_of_its_proposed_model_is_deleted() -> N
 
 
 @pytest.mark.parametrize("deadline_s", [8.0, 600.0])
-def test_a_study_that_too_few_sites_can_train_says_so_and_makes_room(deadline_s: float) -> None:
+def test_study_with_too_few_sites_yields_to_next_study(deadline_s: float) -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(deadline_s=deadline_s)), stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
@@ -84,14 +84,13 @@ def test_a_study_that_too_few_sites_can_train_says_so_and_makes_room(deadline_s:
         for member in ("node1", "node2"):
             core.aggregator.on_member_message(member, Participation(1, 1, "task"), at(second))
         notes += [action.text for action in core.tick(at(second)) if isinstance(action, do.LogMessage)]
-    assert notes[-1] == (
-        "the study digits can't go on, so the next one takes its turn: too few sites can and want to train it"
-    )
+    assert notes[-1].startswith("study digits is blocked")
+    assert "too few sites" in notes[-1]
     assert core.aggregator.plan is not None
     assert core.aggregator.plan.study == OTHER
 
 
-def test_after_a_snapshot_whose_newest_study_is_deleted_a_node_trains_on() -> None:
+def test_node_trains_after_snapshot_whose_latest_study_is_deleted() -> None:
     source = new_core()
     _both(source)
     others = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
@@ -105,15 +104,15 @@ def test_after_a_snapshot_whose_newest_study_is_deleted_a_node_trains_on() -> No
     assert do.Train(2, model(0).digest, "digits", "train") in actions
 
 
-def test_the_models_of_a_deleted_study_go() -> None:
+def test_models_of_deleted_study_are_pruned() -> None:
     core = new_core()
     core.on_model_stored(model(0).digest, START)
     core.on_entries_committed([commit(model(0), 1)], START)
     assert removed(core.on_entries_committed([ask(SetStudyState("digits", "delete"))], START)) == {model(0).digest}
 
 
-def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
-    """Found by a random history: the leader handed over, and showed a fault until it led again."""
+def test_model_being_restored_survives_study_deletion() -> None:
+    """In a chaos test, the model was pruned, so the leader resigned and showed a fault until it led again."""
     core = new_core(stored=frozenset({FIRST.digest}))
     _both(core)
     lead(core)
@@ -123,4 +122,4 @@ def test_what_a_model_is_being_made_from_outlives_its_study() -> None:
     assert core.aggregator.phase is AggregatorPhase.AGGREGATING
     assert FIRST.digest not in removed(core.on_entries_committed([ask(SetStudyState("other", "delete"))], START))
     proposed = replace(model(1), study="other", version=0, digest=FIRST.digest, base=None)
-    assert removed(core.on_entries_committed([commit(proposed)], START)) == {FIRST.digest}, "it is left out"
+    assert removed(core.on_entries_committed([commit(proposed)], START)) == {FIRST.digest}, "the entry is ignored"

@@ -1,4 +1,4 @@
-"""A long wait is said: soon after it began, then ever more rarely, never more than ten minutes apart."""
+"""``SlowWaitLogger``: logs a long wait early, then at growing intervals of at most ten minutes."""
 
 import itertools
 
@@ -20,14 +20,14 @@ def test_short_waits_are_silent() -> None:
     assert _times(int(SLOW_WAIT_MARGIN_S)) == []
 
 
-def test_a_wait_that_is_as_long_as_usual_is_silent() -> None:
+def test_wait_is_not_logged_within_usual_duration() -> None:
     patience, usual = SlowWaitLogger(), {**NONE_USUAL, "participant": 60.0}
     wait = WaitReason("waiting for the next round", Monotonic(100.0), None)
     times = [at for at in range(200) if patience.lines([("participant", wait)], usual, Monotonic(100.0 + at))]
     assert times == [65, 130]
 
 
-def test_lines_come_ever_more_rarely_but_never_stop() -> None:
+def test_log_interval_grows_up_to_maximum() -> None:
     times = _times(4 * 3600)
     assert times[:7] == [5, 10, 20, 40, 80, 160, 320]
     gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
@@ -35,7 +35,7 @@ def test_lines_come_ever_more_rarely_but_never_stop() -> None:
     assert max(gaps) == MAX_LOG_INTERVAL_S
 
 
-def test_a_line_says_who_why_since_and_until() -> None:
+def test_line_has_component_reason_elapsed_and_remaining_time() -> None:
     bounded = WaitReason("waiting for updates of round 5: 2 of 5 (quorum 3)", Monotonic(100.0), Monotonic(160.0))
     [line] = SlowWaitLogger().lines([("aggregator", bounded)], NONE_USUAL, Monotonic(120.0))
     assert line == "aggregator: waiting for updates of round 5: 2 of 5 (quorum 3) (for 20 s, 40 s left)"
@@ -43,12 +43,12 @@ def test_a_line_says_who_why_since_and_until() -> None:
     assert line == "node: waiting for a leader (for 20 s)"
 
 
-def test_a_bound_that_is_over_is_not_negative() -> None:
+def test_remaining_time_is_never_negative() -> None:
     over = WaitReason("x", Monotonic(100.0), Monotonic(110.0))
     assert SlowWaitLogger().lines([("node", over)], NONE_USUAL, Monotonic(130.0)) == ["node: x (for 30 s, 0 s left)"]
 
 
-def test_a_new_wait_begins_anew_while_an_old_one_goes_on() -> None:
+def test_concurrent_waits_have_independent_schedules() -> None:
     patience = SlowWaitLogger()
     other = WaitReason("training for round 5", Monotonic(118.0), None)
     assert len(patience.lines([("node", WAIT)], NONE_USUAL, Monotonic(118.0))) == 1
@@ -58,8 +58,8 @@ def test_a_new_wait_begins_anew_while_an_old_one_goes_on() -> None:
     ]
 
 
-def test_what_is_not_waited_for_any_more_is_forgotten() -> None:
-    """In years of waits nothing piles up."""
+def test_finished_waits_are_forgotten() -> None:
+    """Memory use stays bounded on a long-running node."""
     patience = SlowWaitLogger()
     for begin in range(100):
         patience.lines(

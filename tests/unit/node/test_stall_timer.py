@@ -1,4 +1,4 @@
-"""A new model is overdue only for as long as the sites could have made it."""
+"""``StallTimer``: a model is overdue only for the time in which enough sites could have trained."""
 
 from msgspec.structs import replace
 
@@ -15,56 +15,56 @@ WORKING = healthy(studies=[replace(study(), needs=3)])
 
 
 def resting(count: int) -> Status:
-    """Return a cluster in which so many sites are outside their hours."""
+    """Return the status of a cluster with ``count`` sites outside their training hours."""
     sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView("missing", ABSENCE_TEXTS["hours"]))}
     return healthy(sites=sites, studies=WORKING.studies)
 
 
 def overdue(*hours: Status) -> float:
-    """Return what is said after so many hours, of which each was as the status says."""
+    """Return the overdue seconds after observing each status for one hour."""
     watch, found = StallTimer(Monotonic(0.0)), 0.0
     for minute in range(60 * len(hours) + 1):
         found = watch.observe(hours[max(0, minute - 1) // 60], ROUNDS, Monotonic(60.0 * minute))
     return found
 
 
-def test_it_counts_what_is_beyond_a_round_and_its_pause() -> None:
+def test_overdue_time_excludes_round_deadline_and_interval() -> None:
     assert overdue(WORKING, WORKING, WORKING) == 3 * HOUR - 1800
     assert overdue(*[resting(2)] * 3) == 3 * HOUR - 1800, "three sites are enough"
 
 
-def test_nights_and_days_off_do_not_count() -> None:
+def test_time_outside_training_hours_is_not_counted() -> None:
     assert overdue(*[resting(3)] * 60) == 0.0
     assert overdue(WORKING, *[resting(3)] * 60, WORKING) == 2 * HOUR - 1800
 
 
-def test_a_new_model_and_the_end_of_all_studies_begin_anew() -> None:
+def test_timer_resets_on_new_model_or_when_studies_finish() -> None:
     assert WORKING.model is not None
     newer = healthy(studies=WORKING.studies, model=replace(WORKING.model, version=64))
     assert overdue(WORKING, WORKING, newer) == HOUR - 60 - 1800
     assert overdue(WORKING, WORKING, healthy(studies=[study(state="finished")])) == 0.0
 
 
-def test_the_first_study_of_a_cluster_may_be_overdue() -> None:
+def test_first_study_of_cluster_can_be_overdue() -> None:
     assert overdue(*[healthy(studies=[], model=None, is_beginning=True)] * 3) == 3 * HOUR - 1800
 
 
-def test_without_a_leader_another_alarm_rings() -> None:
+def test_time_without_leader_is_not_counted() -> None:
     assert overdue(*[healthy(leader=None, studies=WORKING.studies)] * 3) == 0.0
 
 
-def test_a_leader_under_which_no_round_ends_is_forsaken() -> None:
+def test_leader_is_stalled_if_no_round_completes_in_time() -> None:
     in_time, late = ROUNDS.deadline_s, ROUNDS.deadline_s + 1
     long = ROUNDS.interval_s + 2 * ROUNDS.deadline_s
     led = replace(WORKING, leader_since_s=long + 1)
     assert is_leader_stalled(led, ROUNDS, late)
     assert not is_leader_stalled(led, ROUNDS, in_time)
-    assert not is_leader_stalled(replace(led, leader_since_s=long), ROUNDS, late), "it has had no time yet"
+    assert not is_leader_stalled(replace(led, leader_since_s=long), ROUNDS, late), "the leader is too new"
     assert not is_leader_stalled(replace(led, leader=None), ROUNDS, late)
-    assert not is_leader_stalled(replace(led, leader="node0", aggregator="active"), ROUNDS, late), "it leads itself"
+    assert not is_leader_stalled(replace(led, leader="node0", aggregator="active"), ROUNDS, late), "this node leads"
 
 
-def test_a_leader_that_lacks_sites_is_not_forsaken() -> None:
+def test_leader_is_not_stalled_if_too_few_sites_are_available() -> None:
     late = ROUNDS.deadline_s + 1
     assert is_leader_stalled(resting(2), ROUNDS, late), "three sites are enough"
     assert not is_leader_stalled(resting(3), ROUNDS, late)

@@ -1,4 +1,4 @@
-"""What a node says of itself: peers, waits, one line, and the whole status."""
+"""A node's status: peer liveness, wait reasons, the summary line and the full view."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -58,7 +58,7 @@ def _status(core: NodeCore, peers: PeerLiveness, **changes: object) -> Status:
 # --- peers ------------------------------------------------------------------------------------------------------------
 
 
-def test_peers_begin_as_down_and_are_seen_to_come_and_go() -> None:
+def test_peers_start_down_and_transitions_are_reported() -> None:
     peers = PeerLiveness(("node1", "node2"), START)
     assert peers.states() == {"node1": "down", "node2": "down"}
     assert peers.observe(frozenset({"node1"}), _at(1.0)) == (frozenset({"node1"}), frozenset())
@@ -68,7 +68,7 @@ def test_peers_begin_as_down_and_are_seen_to_come_and_go() -> None:
     assert peers.live == {"node2"}
 
 
-def test_who_is_down_for_how_long() -> None:
+def test_describe_down_names_peers_and_longest_downtime() -> None:
     peers = PeerLiveness(("node1", "node2", "node3", "node4"), START)
     peers.observe(frozenset({"node1", "node2", "node3", "node4"}), START)
     assert peers.describe_down(_at(40.0)) == ""
@@ -83,7 +83,7 @@ def test_who_is_down_for_how_long() -> None:
 # --- waits ------------------------------------------------------------------------------------------------------------
 
 
-def test_without_a_leader_the_node_says_how_many_are_up_and_needed() -> None:
+def test_wait_without_leader_shows_live_and_required_nodes() -> None:
     found = current_waits(new_core(), _watch("node1"), _at(7.0))
     assert found[0] == (
         "node",
@@ -92,13 +92,13 @@ def test_without_a_leader_the_node_says_how_many_are_up_and_needed() -> None:
     assert [who for who, _ in found] == ["node", "participant"]
 
 
-def test_a_follower_waits_for_its_leader_only() -> None:
+def test_follower_reports_only_participant_wait() -> None:
     core = new_core()
     follow(core)
     assert [who for who, _ in current_waits(core, _watch("node1"), START)] == ["participant"]
 
 
-def test_a_leader_that_collects_says_who_is_missing() -> None:
+def test_collecting_leader_names_down_peers() -> None:
     core = new_core(stored=frozenset({model(0).digest}))
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     core.on_entries_committed([commit(model(0)), first_entry(1)], START)
@@ -110,14 +110,14 @@ def test_a_leader_that_collects_says_who_is_missing() -> None:
     assert (wait.since, wait.until) == (START, _at(8.0))
 
 
-def test_a_leader_that_prepares_does_not_blame_peers() -> None:
+def test_preparing_leader_does_not_name_down_peers() -> None:
     core = new_core()
     lead(core)
     [(_, wait), _] = current_waits(core, _watch(), START)
     assert "down" not in wait.reason
 
 
-def test_a_wait_is_shown_in_seconds_from_now() -> None:
+def test_waiting_view_uses_seconds_relative_to_now() -> None:
     wait = WaitReason("x", _at(1.0), _at(9.0))
     shown = waiting_view("node", wait, _at(4.0))
     assert (shown.who, shown.reason, shown.since_s, shown.until_s) == ("node", "x", 3.0, 5.0)
@@ -126,10 +126,10 @@ def test_a_wait_is_shown_in_seconds_from_now() -> None:
     assert waiting_view("node", wait, START).since_s == 0.0
 
 
-# --- the whole --------------------------------------------------------------------------------------------------------
+# --- full status ------------------------------------------------------------------------------------------------------
 
 
-def test_one_line_for_each_role() -> None:
+def test_summary_line_for_each_role() -> None:
     core, peers = new_core(), _watch("node1")
     assert summary(core, peers) == "follower in term 0, no leader, round 0, 1/2 peers up"
     core.on_role_changed(Role.CANDIDATE, 1, None, START)
@@ -163,7 +163,7 @@ def test_status_of_a_leader() -> None:
     assert status.peers == {"node1": "up", "node2": "down"}
 
 
-def test_the_best_model_has_its_metrics_again_after_the_cluster_went_back_to_it() -> None:
+def test_rollback_shows_metrics_of_restored_model() -> None:
     core = new_core()
     core.on_entries_committed([commit(model(0)), commit(model(1, judged=Metrics(0.9, 0.2, 100)))], START)
     newest = _status(core, _watch()).model
@@ -175,7 +175,7 @@ def test_the_best_model_has_its_metrics_again_after_the_cluster_went_back_to_it(
     assert (newest.version, newest.accuracy, newest.loss) == (2, 0.9, 0.2)
 
 
-def test_each_study_says_how_it_stands() -> None:
+def test_study_views_show_state_and_description() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(last=1)))
     asked = replace(STUDY, name="asked")
     core.on_entries_committed(
@@ -188,33 +188,37 @@ def test_each_study_says_how_it_stands() -> None:
     )
     seen = {study.name: (study.state, study.text) for study in _status(core, _watch("node1", "node2")).studies}
     assert seen == {
-        "digits": ("waiting", "waits for its turn"),
-        "asked": ("waiting", "waits for approvals: it has 1 of 2"),
+        "digits": ("waiting", "is queued"),
+        "asked": ("waiting", "is waiting for approvals: it has 1 of 2"),
         "paused": ("paused", "paused: an operator at node1 paused it"),
     }
     texts: list[str] = []
     for entry in (model(0), model(1), model(2, "m1", base="m1", version=1, is_tally=True)):
         core.on_entries_committed([commit(entry)], START)
         texts.append(_status(core, _watch("node1", "node2")).studies[0].text)
-    assert texts == ["trains: round 1", "ends: round 2 judges its last model", "finished: it has trained one round"]
+    assert texts == [
+        "is training: round 1",
+        "is finishing: round 2 evaluates the final model",
+        "finished: it has trained one round",
+    ]
 
 
-def test_a_study_that_needs_more_sites_than_there_are_says_so() -> None:
+def test_study_view_reports_too_few_sites() -> None:
     core = new_core(study=replace(STUDY, rounds=Rounds(quorum=4)))
     [study] = _status(core, _watch("node1", "node2")).studies
-    assert study.text == "waits for more sites: a round needs 4, and the cluster has 3"
+    assert study.text == "is waiting for more sites: a round needs 4, but the cluster has 3"
 
 
-def test_a_study_with_a_privacy_budget_says_how_much_of_it_is_spent() -> None:
+def test_study_view_reports_spent_privacy_budget() -> None:
     privacy = Privacy(trusted_sites=True, epsilon=8.0)
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [study] = _status(core, _watch("node1", "node2")).studies
-    assert (study.text, study.epsilon) == ("trains: round 2; privacy: epsilon 2.3 of 8", 2.2941)
+    assert (study.text, study.epsilon) == ("is training: round 2; privacy: epsilon 2.3 of 8", 2.2941)
     assert [entry.epsilon for entry in lineage_view(core.lineage, (), 0)] == [None, 2.2941]
 
 
-def test_who_has_not_approved_a_study_is_named_there() -> None:
+def test_study_view_names_sites_without_approval() -> None:
     core = new_core(study=None)
     core.on_entries_committed([ask(StartStudy(STUDY, FIRST), "node0")], START)
     core.on_entries_committed([ask(SetApproval(STUDY.name, STUDY.digest, approves=False), "node2")], START)
@@ -227,8 +231,8 @@ def test_who_has_not_approved_a_study_is_named_there() -> None:
     }
 
 
-def test_every_number_of_a_status_is_one_in_json() -> None:
-    """JSON has no infinity: msgspec writes null for it, and a reader would take that for "no bound"."""
+def test_wait_deadlines_are_finite() -> None:
+    """JSON has no infinity: msgspec writes null instead, which a client would read as "no deadline"."""
     for core in (new_core(), new_core()):
         lead(core)
         core.resign(START)
@@ -236,7 +240,7 @@ def test_every_number_of_a_status_is_one_in_json() -> None:
             assert wait.until_s is None or wait.until_s < 1e9
 
 
-def test_who_is_no_member_says_so_and_is_not_ready() -> None:
+def test_non_member_reports_reason_and_is_not_ready() -> None:
     core = new_core(joins=True)
     core.on_members_changed(frozenset({"node1", "node2"}), _at(2.0), is_member=False)
     [(who, wait), _] = current_waits(core, _watch("node1"), START)
@@ -256,7 +260,7 @@ def test_who_is_no_member_says_so_and_is_not_ready() -> None:
     assert status.waiting[0] == WaitingView("node", "removed from the cluster", 3.0, None)
 
 
-def test_a_peer_that_is_heard_and_watched_no_more_does_not_come_again_and_again() -> None:
+def test_live_peer_that_was_removed_is_not_reported_as_coming_up() -> None:
     peers = _watch("node1", "node2")
     for second in (1.0, 2.0):
         peers.set_peers(("node1",), _at(second))
@@ -264,7 +268,7 @@ def test_a_peer_that_is_heard_and_watched_no_more_does_not_come_again_and_again(
         assert peers.states() == {"node1": "up"}
 
 
-def test_peers_that_come_and_go_are_watched() -> None:
+def test_set_peers_adds_and_removes_tracked_peers() -> None:
     peers = _watch("node1")
     peers.set_peers(("node2", "node3"), _at(5.0))
     assert peers.states() == {"node2": "down", "node3": "down"}

@@ -1,4 +1,4 @@
-"""The clock on the wall against the training hours: also when it is set, and when summer time begins or ends."""
+"""``TrainingHours``: windows in wall-clock time, including clock changes and daylight saving time (DST)."""
 
 import time
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ NOW = Monotonic(5000.0)
 
 
 class Wall:
-    """A clock on the wall that the test sets."""
+    """A wall clock that the test sets."""
 
     def __init__(self, text: str) -> None:
         self.now = datetime.fromisoformat(text)
@@ -25,7 +25,7 @@ class Wall:
 
 @pytest.fixture
 def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The local time of a machine there: in 2026 summer time is from March 29 to October 25."""
+    """Use Berlin's time zone, where DST lasts from March 29 to October 25 in 2026."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
         time.tzset()
@@ -33,7 +33,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     time.tzset()
 
 
-def test_open_and_closed_as_time_passes() -> None:
+def test_window_opens_and_closes_as_time_passes() -> None:
     wall = Wall("2026-06-03 21:59:30")  # a Wednesday
     hours = TrainingHours(("22:00-06:00",), wall)
     assert hours.blocked_until(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 30.0))
@@ -43,13 +43,13 @@ def test_open_and_closed_as_time_passes() -> None:
     assert hours.blocked_until(NOW) == OutsideTrainingHours("22:00", Monotonic(NOW + 16 * 3600))
 
 
-def test_the_next_window_may_be_days_ahead() -> None:
+def test_next_window_can_be_days_ahead() -> None:
     assert TrainingHours(("Sat 00:00-24:00",), Wall("2026-06-03 12:00")).blocked_until(NOW) == OutsideTrainingHours(
         "Sat 00:00", Monotonic(NOW + 60 * 3600)
     )
 
 
-def test_other_hours_and_a_clock_that_is_set_take_effect_at_once() -> None:
+def test_changed_hours_and_changed_clock_apply_immediately() -> None:
     wall = Wall("2026-06-03 12:00")
     hours = TrainingHours((), wall)
     assert hours.blocked_until(NOW) is None
@@ -61,14 +61,14 @@ def test_other_hours_and_a_clock_that_is_set_take_effect_at_once() -> None:
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize(("evening", "hours_left"), [("2026-03-28", 5), ("2026-06-03", 6), ("2026-10-24", 7)])
-def test_what_is_left_until_the_next_window_knows_of_summer_time(evening: str, hours_left: int) -> None:
+def test_time_until_next_window_accounts_for_dst(evening: str, hours_left: int) -> None:
     closed = TrainingHours(("05:00-06:00",), Wall(f"{evening} 23:00")).blocked_until(NOW)
     assert closed == OutsideTrainingHours("05:00", Monotonic(NOW + hours_left * 3600))
 
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize(("night", "open_hours"), [("2026-03-28", 7), ("2026-06-03", 8), ("2026-10-24", 9)])
-def test_a_window_is_shorter_or_longer_by_the_hour_that_the_wall_skips_or_repeats(night: str, open_hours: int) -> None:
+def test_window_length_changes_by_one_hour_at_dst_transition(night: str, open_hours: int) -> None:
     begin = datetime.fromisoformat(f"{night} 18:00").timestamp()
     walls = [datetime.fromtimestamp(begin + 600 * step) for step in range(6 * 20)]
     hours = TrainingHours(("22:00-06:00",))

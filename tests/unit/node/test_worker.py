@@ -1,4 +1,4 @@
-"""The two threads of the paper: in order, one at a time, asleep between their jobs."""
+"""``WorkerThread``: runs jobs in order, one at a time, and sleeps when idle, as the paper's two threads do."""
 
 import asyncio
 import gc
@@ -17,7 +17,7 @@ BOUND_S = 20.0
 
 @pytest.fixture
 async def worker() -> AsyncIterator[WorkerThread]:
-    """A worker that ends with the test."""
+    """A worker that is closed after the test."""
     made = WorkerThread("test")
     yield made
     assert await made.close(BOUND_S)
@@ -27,7 +27,7 @@ def _never(value: object) -> None:
     raise AssertionError(f"called with {value}")
 
 
-async def test_jobs_are_done_in_order_on_its_own_thread_and_told_on_the_loop(worker: WorkerThread) -> None:
+async def test_jobs_run_in_order_on_worker_and_callbacks_on_loop(worker: WorkerThread) -> None:
     threads, told = set[str](), list[int]()
 
     def work(number: int) -> int:
@@ -45,7 +45,7 @@ async def test_jobs_are_done_in_order_on_its_own_thread_and_told_on_the_loop(wor
     assert threads == {"test"}
 
 
-async def test_a_failure_goes_to_failed_and_the_next_job_is_done(worker: WorkerThread) -> None:
+async def test_failure_reaches_error_callback_and_next_job_runs(worker: WorkerThread) -> None:
     failures, told = list[Exception](), list[str]()
 
     def fail() -> str:
@@ -58,7 +58,7 @@ async def test_a_failure_goes_to_failed_and_the_next_job_is_done(worker: WorkerT
     assert worker.is_alive
 
 
-async def test_backlog_and_busy_show_what_is_under_way(worker: WorkerThread) -> None:
+async def test_backlog_and_busy_time_reflect_running_job(worker: WorkerThread) -> None:
     begun, go_on, told = threading.Event(), threading.Event(), list[bool]()
 
     def work() -> bool:
@@ -77,7 +77,7 @@ async def test_backlog_and_busy_show_what_is_under_way(worker: WorkerThread) -> 
     assert worker.backlog == 0
 
 
-async def test_work_under_way_can_say_something_on_the_loop(worker: WorkerThread) -> None:
+async def test_running_job_can_call_back_on_loop(worker: WorkerThread) -> None:
     go_on, said, done = threading.Event(), list[threading.Thread](), list[bool]()
 
     def work() -> bool:
@@ -92,7 +92,7 @@ async def test_work_under_way_can_say_something_on_the_loop(worker: WorkerThread
     await until(lambda: done == [True])
 
 
-async def test_close_drops_the_jobs_that_wait_and_tells_nobody() -> None:
+async def test_close_drops_queued_jobs_and_suppresses_callbacks() -> None:
     begun, go_on = threading.Event(), threading.Event()
 
     def work() -> None:
@@ -103,17 +103,17 @@ async def test_close_drops_the_jobs_that_wait_and_tells_nobody() -> None:
     worker.submit(work, _never, _never)
     worker.submit(lambda: _never("a dropped job"), _never, _never)
     await until(begun.is_set)
-    assert not await worker.close(0.01), "the job under way has not ended"
+    assert not await worker.close(0.01), "the running job has not finished"
     worker.submit(lambda: _never("a job after close"), _never, _never)
     go_on.set()
     assert await worker.close(BOUND_S)
     assert not worker.is_alive
-    # What the thread still reported is on the loop before this, and must tell nobody.
+    # The thread's last callback is queued on the loop before this one, and must be suppressed.
     await asyncio.get_running_loop().run_in_executor(None, lambda: None)
 
 
-async def test_an_idle_worker_uses_no_processor(worker: WorkerThread) -> None:
-    """Paper: the aggregator of a follower sleeps. While this thread is busy, the worker's clock must stand still."""
+async def test_idle_worker_uses_no_cpu(worker: WorkerThread) -> None:
+    """As in the paper, a follower's aggregator sleeps: its CPU clock must not advance while this thread is busy."""
     told: list[int] = []
     worker.submit(lambda: 1, told.append, _never)
     await until(lambda: bool(told) and worker.busy_s == 0)
@@ -125,7 +125,7 @@ async def test_an_idle_worker_uses_no_processor(worker: WorkerThread) -> None:
     assert time.clock_gettime(clock) - before < 0.005
 
 
-async def test_an_idle_worker_holds_neither_the_job_nor_its_result(worker: WorkerThread) -> None:
+async def test_idle_worker_releases_job_and_result(worker: WorkerThread) -> None:
     class Model:
         pass
 
