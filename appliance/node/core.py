@@ -1,14 +1,14 @@
 """The node's sans-I/O core: drives the studies, the aggregator and the participant from consensus events."""
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
 from appliance import __version__
-from appliance.common.absence import format_names
+from appliance.common.absence import Absence, format_names
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term, Version
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term, Version
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Consensus, Models
 from appliance.common.study import Study
@@ -22,12 +22,12 @@ from appliance.raft.messages import Entry
 from appliance.raft.ready import Role
 from appliance.rounds.actions import Action, FetchModel, FetchModelFromPeer, LogMessage, RemoveModels, SendToLeader
 from appliance.rounds.aggregator import Aggregator
-from appliance.rounds.aggregator_state import AggregatorPhase, RollbackTarget
+from appliance.rounds.aggregator_state import AggregationResult, AggregatorPhase, MemberMessage, RollbackTarget
 from appliance.rounds.best_model import EvaluatedModel
-from appliance.rounds.exchange import FinishedUpdate
+from appliance.rounds.exchange import CollectorEvent, FinishedUpdate, SubmitterEvent
 from appliance.rounds.lineage import Lineage
 from appliance.rounds.participant import Participant
-from appliance.rounds.participant_state import TrainerStatus
+from appliance.rounds.participant_state import OutsideTrainingHours, TrainerStatus
 from appliance.rounds.plan import RoundPlan
 from appliance.rounds.scheduler import AutoApprover, ModelPrefetcher, StudyScheduler, describe_change
 from appliance.rounds.studies import Studies, StudyState
@@ -41,8 +41,8 @@ _UPGRADE_HINT = f"it was written by a version newer than {__version__}: upgrade 
 class NodeCore:
     """Turns consensus and mesh events into actions. Opens no socket, reads no clock and starts no thread.
 
-    The dispatcher feeds events in and executes the returned actions in order. Results of the aggregator's and the
-    participant's own jobs go directly to ``aggregator`` and ``participant``.
+    The dispatcher feeds events in and executes the returned actions in order. Other code may read ``aggregator``,
+    ``participant`` and ``studies``, but changes them only through this class's methods.
     """
 
     def __init__(
@@ -178,6 +178,10 @@ class NodeCore:
             actions += self.participant.on_leader_changed(now)
         return actions
 
+    def on_new_cluster_forced(self) -> None:
+        """After disaster recovery: drop the pending membership requests, which referred to the old cluster."""
+        self.studies.on_members_changed(())
+
     def snapshot(self) -> bytes:
         """Serialize the state that results from all committed entries."""
         return self.studies.encode()
@@ -303,10 +307,6 @@ class NodeCore:
         plan = self._next_plan(now)
         return [] if plan == current_plan else [*actions, *self.aggregator.switch_study(plan, now)]
 
-    def on_trainer_changed(self, status: TrainerStatus, now: Monotonic) -> list[Action]:
-        """Handle a change in the availability of this site's trainer or of its task."""
-        return list(self.participant.on_trainer_changed(status.absence, now))
-
     def _mark_decided(self, term: Term, committed: Collection[Digest]) -> None:
         """Stop tracking models that are committed, or were stored before ``term`` and so never will be.
 
@@ -380,6 +380,14 @@ class NodeCore:
                 self._undecided[action.message.digest] = self.term
         return list(actions)
 
+    def pin_model(self, digest: Digest) -> None:
+        """Protect a model from pruning until ``unpin_models`` releases it. Pins are counted."""
+        self.pinned[digest] += 1
+
+    def unpin_models(self, digests: Iterable[Digest]) -> None:
+        """Release one pin for each occurrence of a digest."""
+        self.pinned -= Counter(digests)
+
     def on_models_removed(self, digests: frozenset[Digest]) -> None:
         """Record that models were removed from disk, because they were pruned or corrupt."""
         self._stored -= digests
@@ -439,9 +447,9 @@ class NodeCore:
         if self._resigning or self.role is not Role.LEADER:
             return []
         self._resigning = True
-        return (
-            list(self.aggregator.begin_leadership_transfer(now)) if self.is_leading else []
-        )  # else once its first entry commits
+        if not self.is_leading:
+            return []  # the transfer begins once the first entry of the term is committed
+        return list(self.aggregator.begin_leadership_transfer(now))
 
     def on_leadership_transfer_failed(self, now: Monotonic) -> list[Action]:
         """Lead for another period, because consensus found no node to transfer leadership to."""
@@ -474,3 +482,89 @@ class NodeCore:
             return []
         digest = upcoming.initial.digest
         return [FetchModelFromPeer(digest, upcoming.started_by) if self.is_leading else FetchModel(digest)]
+
+    # --- aggregator events -------------------------------------------------------------------------------------------
+
+    def on_peer_shutdown(self, peer: NodeName, reason: Absence) -> None:
+        """Record the reason that a peer gave for shutting down."""
+        self.aggregator.membership.shutdown_reasons[peer] = reason
+
+    def on_peer_active(self, peer: NodeName) -> None:
+        """Clear a peer's shutdown reason when it sends a message: it may be back before it was seen as down."""
+        self.aggregator.membership.shutdown_reasons.pop(peer, None)
+
+    def on_live_peers_changed(self, live: frozenset[NodeName], now: Monotonic) -> list[Action]:
+        """Update the set of live peers."""
+        return list(self.aggregator.on_live_peers_changed(live, now))
+
+    def on_member_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> list[Action]:
+        """Record a member's status in the current round."""
+        return list(self.aggregator.on_member_message(member, message, now))
+
+    def on_key_ready(self, term: Term, key_id: bytes, public_key: bytes, now: Monotonic) -> list[Action]:
+        """Handle the completion of ``GenerateLeaderKey``."""
+        return list(self.aggregator.on_key_ready(term, key_id, public_key, now))
+
+    def on_collector_event(
+        self, event: CollectorEvent, now: Monotonic, *, for_round: tuple[Term, Round] | None = None
+    ) -> list[Action]:
+        """Pass an event to the current round's collector, unless ``for_round`` names another round."""
+        return list(self.aggregator.on_collector_event(event, now, for_round=for_round))
+
+    def on_aggregated(self, term: Term, round_: Round, result: AggregationResult, now: Monotonic) -> list[Action]:
+        """Handle a round's result, which is durable on this node."""
+        return list(self.aggregator.on_aggregated(term, round_, result, now))
+
+    def on_aggregation_failed(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[Action]:
+        """Handle a local failure to open, aggregate, store or evaluate a round."""
+        return list(self.aggregator.on_aggregation_failed(term, round_, reason, now))
+
+    def on_invalid_sum(self, term: Term, round_: Round, reason: str, now: Monotonic) -> list[Action]:
+        """Handle a committed sum that does not unmask to a valid model."""
+        return list(self.aggregator.on_invalid_sum(term, round_, reason, now))
+
+    def on_proposal_dropped(self, now: Monotonic) -> list[Action]:
+        """Schedule a retry after consensus dropped a proposal, for example during a leader change."""
+        return list(self.aggregator.on_proposal_rejected(now))
+
+    # --- participant events ------------------------------------------------------------------------------------------
+
+    def on_trainer_changed(self, status: TrainerStatus, now: Monotonic) -> list[Action]:
+        """Handle a change in the availability of this site's trainer or of its task."""
+        return list(self.participant.on_trainer_changed(status.absence, now))
+
+    def on_hours_changed(self, outside_hours: OutsideTrainingHours | None, now: Monotonic) -> list[Action]:
+        """Handle the start or end of the training hours. ``outside_hours`` is None while training is allowed."""
+        return list(self.participant.on_hours_changed(outside_hours, now))
+
+    def on_trained(self, update: FinishedUpdate, now: Monotonic) -> list[Action]:
+        """Handle the completion of training. The update is already durable."""
+        return list(self.participant.on_trained(update, now))
+
+    def on_training_stopped(self, now: Monotonic) -> list[Action]:
+        """Handle training that ended without an update, because it was stopped or paused."""
+        return list(self.participant.on_training_stopped(now))
+
+    def on_training_failed(self, reason: str, absence: Absence, now: Monotonic) -> list[Action]:
+        """Handle a failure to train or to store the update. Other nodes learn only ``absence``."""
+        return list(self.participant.on_training_failed(reason, absence, now))
+
+    def on_update_lost(self, update_id: bytes, reason: str, now: Monotonic) -> list[Action]:
+        """Handle a pending update that has become unreadable."""
+        return list(self.participant.on_update_lost(update_id, reason, now))
+
+    def on_submitter_event(self, event: SubmitterEvent, now: Monotonic) -> list[Action]:
+        """Pass an event to the open round's submitter."""
+        return list(self.participant.on_submitter_event(event, now))
+
+    def on_sum_unmasked(self, digest: Digest, now: Monotonic) -> list[Action]:
+        """Record the model that this node computed by unmasking the round's sum."""
+        return list(self.participant.on_sum_unmasked(digest, now))
+
+    def on_proposal_unreadable(self, digest: Digest, now: Monotonic) -> list[Action]:
+        """Handle a proposed model whose attached body could not be decrypted or stored."""
+        return list(self.participant.on_proposal_unreadable(digest, now))
+
+    def on_store_failed(self, absence: Absence, now: Monotonic) -> list[Action]:
+        """Handle a failure to store a fetched model."""
+        return list(self.participant.on_store_failed(absence, now))

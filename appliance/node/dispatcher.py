@@ -24,12 +24,13 @@ from appliance.exchange.sealed.actions import (
 from appliance.mesh.headers import MessageHeaders
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
-from appliance.node.handlers.aggregator import AggregatorHandler
+from appliance.node.handlers.aggregator import AggregatorHandler, Proposer, StatementSender
 from appliance.node.handlers.base import ignore
 from appliance.node.handlers.entry_validation import ValidationHandler
+from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.participant import ParticipantHandler
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.handlers.requests import RequestHandler, is_cluster_member
+from appliance.node.handlers.requests import RequestHandler, RequestProcessor, is_cluster_member
 from appliance.node.handlers.sealed import EnvelopeSender, SealedAggregatorHandler, SealedParticipantHandler
 from appliance.node.handlers.secagg_aggregator import SecAggAggregatorHandler
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
@@ -115,43 +116,132 @@ class Dispatcher:
         self._sender = sender
         self._resign_throttle = Throttle(RESIGN_REQUEST_INTERVAL_S)
         self._leader_change_logger = LeaderChangeLogger(core.period_s)
+        self._create_round_handlers()
+        self._create_cluster_handlers(cluster)
+        self.history = History()
+        self._trainer_status = TrainerStatus()
+        self._check_training_hours()  # before any event can start training
+
+    def _create_round_handlers(self) -> None:
+        """Create the handlers for both round roles and both exchanges."""
+        core, services, executor, sender = self._core, self._services, self._executor, self._sender
+        mesh, consensus, models, clock = services.mesh, services.consensus, services.models, services.clock
+        aggregator_jobs, participant_jobs = services.aggregator_jobs, services.participant_jobs
+        dispatch = self._dispatch
+        requester = ModelRequester(
+            core, executor, sender, jobs=participant_jobs, mesh=mesh, consensus=consensus, random=services.random
+        )
+        statements = StatementSender(mesh=mesh, credentials=services.credentials, deliver_locally=self._on_statement)
+        proposer = Proposer(
+            core,
+            executor,
+            consensus=consensus,
+            mesh=mesh,
+            clock=clock,
+            wall_clock=services.wall_clock,
+            dispatch=dispatch,
+        )
         self._aggregator = AggregatorHandler(
             core,
-            services,
             executor,
             sender,
-            dispatch=self._dispatch,
-            deliver_locally=self._on_statement,
+            statements=statements,
+            proposer=proposer,
+            requester=requester,
+            jobs=aggregator_jobs,
+            mesh=mesh,
+            models=models,
+            clock=clock,
+            dispatch=dispatch,
             on_exchange_message=self._on_decrypted,
         )
-        self._participant = ParticipantHandler(core, services, executor, sender, dispatch=self._dispatch)
-        self._sealed_aggregator = SealedAggregatorHandler(core, services, executor, sender, dispatch=self._dispatch)
-        self._sealed_participant = SealedParticipantHandler(core, services, executor, sender, dispatch=self._dispatch)
+        self._participant = ParticipantHandler(
+            core,
+            executor,
+            requester,
+            jobs=participant_jobs,
+            thread=services.participant_thread,
+            mesh=mesh,
+            models=models,
+            clock=clock,
+            dispatch=dispatch,
+        )
+        self._sealed_aggregator = SealedAggregatorHandler(
+            core, executor, sender, jobs=aggregator_jobs, mesh=mesh, models=models, clock=clock, dispatch=dispatch
+        )
+        self._sealed_participant = SealedParticipantHandler(
+            core, executor, sender, jobs=participant_jobs, mesh=mesh, models=models, clock=clock, dispatch=dispatch
+        )
         self._secagg_participant = SecAggParticipantHandler(
-            core, services, executor, dispatch=self._dispatch, on_unmasked=self._advance_secagg
+            core,
+            executor,
+            jobs=services.secagg_jobs,
+            share_store=services.share_store,
+            mesh=mesh,
+            random=services.random,
+            clock=clock,
+            dispatch=dispatch,
+            on_unmasked=self._advance_secagg,
         )
         self._secagg_aggregator = SecAggAggregatorHandler(
-            core, services, executor, self._secagg_participant, dispatch=self._dispatch
-        )
-        self.peer_reports = PeerReports()
-        self.peer_versions = PeerVersions(core, services.mesh, self.peer_reports)
-        self.validation = ValidationHandler(
-            core, services, executor, cluster, self._secagg_participant, fetch=self._fetch
-        )
-        self.upgrade = ProtocolUpgradeHandler(core, services, executor, cluster, self.validation.may_propose)
-        self.requests = RequestHandler(
             core,
-            services,
+            executor,
+            self._secagg_participant,
+            jobs=services.secagg_jobs,
+            mesh=mesh,
+            clock=clock,
+            dispatch=dispatch,
+        )
+
+    def _create_cluster_handlers(self, cluster: Cluster) -> None:
+        """Create the handlers for peer reports, entry validation, protocol upgrades and operator requests."""
+        core, services, executor = self._core, self._services, self._executor
+        mesh, consensus, credentials, clock = services.mesh, services.consensus, services.credentials, services.clock
+        self.peer_reports = PeerReports()
+        self.peer_versions = PeerVersions(core, mesh, self.peer_reports)
+        self.validation = ValidationHandler(
+            core,
             executor,
             cluster,
+            self._secagg_participant,
+            consensus=consensus,
+            credentials=credentials,
+            clock=clock,
+            wall_clock=services.wall_clock,
+            fetch=self._fetch,
+        )
+        self.upgrade = ProtocolUpgradeHandler(
+            core,
+            executor,
+            cluster,
+            consensus=consensus,
+            mesh=mesh,
+            credentials=credentials,
+            clock=clock,
+            is_signed=self.validation.may_propose,
+        )
+        processor = RequestProcessor(
+            core,
+            cluster,
+            consensus=consensus,
+            wall_clock=services.wall_clock,
             peer_versions=self.peer_versions,
             roll_back=self.roll_back,
             validation=self.validation,
             upgrade=self.upgrade,
         )
-        self.history = History()
-        self._trainer_status = TrainerStatus()
-        self._check_training_hours()  # before any event can start training
+        self.requests = RequestHandler(
+            core,
+            executor,
+            cluster,
+            consensus=consensus,
+            mesh=mesh,
+            credentials=credentials,
+            random=services.random,
+            clock=clock,
+            peer_versions=self.peer_versions,
+            processor=processor,
+        )
 
     # --- events ------------------------------------------------------------------------------------------------------
 
@@ -252,9 +342,7 @@ class Dispatcher:
             RemoteError: the message violates the protocol. The mesh rejects it and logs that once.
         """
         if not isinstance(message, ShutdownNotice):
-            self._core.aggregator.membership.shutdown_reasons.pop(
-                peer, None
-            )  # it may be back before it was seen as down
+            self._core.on_peer_active(peer)
         match message:
             case SignedStatement():
                 _, statement = self._services.verifier.verify(message)
@@ -265,7 +353,7 @@ class Dispatcher:
             case RelayedEnvelope():
                 self._sender.forward(message)
             case ModelStoredAck() | Participation() | UpdateReady():
-                self._dispatch(self._core.aggregator.on_member_message(peer, message, self._now()))
+                self._dispatch(self._core.on_member_message(peer, message, self._now()))
             case DirectModelRequest():
                 self._on_direct_model_request(peer, message)
             case SnapshotRequest() | SnapshotReply():
@@ -314,7 +402,7 @@ class Dispatcher:
             self.peer_reports.on_report(peer, message, self._services.wall_clock())
             return
         if isinstance(message, ShutdownNotice):
-            self._core.aggregator.membership.shutdown_reasons[peer] = message.reason
+            self._core.on_peer_shutdown(peer, message.reason)
             log.info("%s is shutting down: %s", peer, ABSENCE_TEXTS[message.reason], extra={"peer": peer})
             return
         try:
@@ -343,7 +431,7 @@ class Dispatcher:
         self._check_training_hours()
         self._check_trainer()
         check_duplicate_identities(self._services.mesh, self._executor)
-        self._dispatch(self._core.aggregator.on_live_peers_changed(live, now))
+        self._dispatch(self._core.on_live_peers_changed(live, now))
         self._dispatch(self._core.tick(now))
         self._participant.tick()
         self._advance_secagg()
@@ -361,7 +449,7 @@ class Dispatcher:
 
     def _check_training_hours(self) -> None:
         now = self._now()
-        self._dispatch(self._core.participant.on_hours_changed(self._services.training_hours.blocked_until(now), now))
+        self._dispatch(self._core.on_hours_changed(self._services.training_hours.blocked_until(now), now))
 
     def _check_trainer(self) -> None:
         """Track the availability of this site's trainer and the faults that it reports."""

@@ -124,6 +124,11 @@ class Executor:
         self._tasks: set[asyncio.Task[None]] = set()
         self.faults: dict[str, str] = {}
 
+    @property
+    def aggregator_backlog(self) -> int:
+        """The number of jobs that are queued for the aggregator thread."""
+        return self._aggregator.backlog
+
     def run_on_aggregator(
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
     ) -> None:

@@ -63,8 +63,7 @@ class Recovery:
         config, log, backup = self._config, self._log, unused_path(self._directory.with_name("consensus.former"))
         force_new_cluster(log, self._term, Membership({config.node: config.me.address}, {}, guarded=True))
         self._replay()
-        # Pending removal requests referred to the old cluster.
-        self._core.studies.on_members_changed(())
+        self._core.on_new_cluster_forced()
         state, compaction = build_initial_state(log, self._core.snapshot())
         try:
             with ConsensusLog(backup) as new_log:

@@ -20,7 +20,10 @@ from appliance.storage.models import ModelStore
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """All components with side effects that the dispatcher and the handlers use. Built in ``wiring``."""
+    """All components with side effects. Built in ``wiring`` for the dispatcher and the running node.
+
+    Handlers never receive this container, only the services that they use.
+    """
 
     consensus: ConsensusEngine
     mesh: Mesh

@@ -2,21 +2,23 @@
 
 import asyncio
 import functools
-from collections import Counter
 from pathlib import Path
 
+from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic
 from appliance.common.study import InitialModel, Study, find_initial_model_error, find_study_error
 from appliance.config.study_file import STUDY_REF_PREFIX, load_study, read_initial_model
+from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.executor import Executor
-from appliance.node.services import Services
+from appliance.node.interfaces import Mesh, Worker
 from appliance.protocol.requests import StartStudy
 from appliance.protocol.versioning import downgrade_to
 from appliance.rounds.timing import Backoff
 from appliance.site.work import WorkOrder
+from appliance.storage.models import ModelStore
 
 FOLLOWER_START_DELAY_S = 10.0
 """The leader starts the cluster's first study. If it has not done so after this delay, followers try."""
@@ -32,13 +34,22 @@ class StudyStarter:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         dispatcher: Dispatcher,
         first_study_file: Path | None,
+        *,
+        jobs: ParticipantJobs,
+        thread: Worker,
+        mesh: Mesh,
+        models: ModelStore,
+        clock: Clock,
     ) -> None:
         self._core = core
-        self._services = services
+        self._jobs = jobs
+        self._thread = thread
+        self._mesh = mesh
+        self._models = models
+        self._clock = clock
         self._executor = executor
         self._dispatcher = dispatcher
         self._first_study_file = first_study_file
@@ -60,7 +71,7 @@ class StudyStarter:
 
     def tick(self) -> None:
         """Start the first study if the cluster has never had one."""
-        core, now = self._core, self._services.clock()
+        core, now = self._core, self._clock()
         if self._first_study_file is None or core.studies.has_history:
             self._executor.clear_fault("study")
             self._first_study_file = None
@@ -86,8 +97,8 @@ class StudyStarter:
 
     async def store_initial_model(self, content: bytes) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
-        digest = await asyncio.to_thread(self._services.models.put, content)
-        self._core.pinned[digest] += 1
+        digest = await asyncio.to_thread(self._models.put, content)
+        self._core.pin_model(digest)
         return digest
 
     async def start(self, study: Study, initial: Digest | None) -> None:
@@ -98,10 +109,10 @@ class StudyStarter:
         Raises:
             OperatorError: the study can't be started. Nothing was committed, unless the message says otherwise.
         """
-        pins = Counter[Digest]() if initial is None else Counter([initial])
+        pins = [] if initial is None else [initial]
         try:
             problem = self._core.studies.check_can_start(study.name) or find_study_error(
-                study, len(self._services.mesh.peers) + 1
+                study, len(self._mesh.peers) + 1
             )
             if problem:
                 raise OperatorError(problem)
@@ -109,13 +120,13 @@ class StudyStarter:
             initial_model = await self._create_initial_model(study, initial or self._resolve_base_model(study))
             if problem := find_initial_model_error(study, initial_model):
                 raise OperatorError(problem)
-            pins[initial_model.digest] += 1
-            self._core.pinned[initial_model.digest] += 1
+            pins.append(initial_model.digest)
+            self._core.pin_model(initial_model.digest)
             self._dispatcher.on_model_stored(initial_model.digest)
-            initial_model = downgrade_to(initial_model, self._services.mesh.protocol_version, "StartStudy.first")
+            initial_model = downgrade_to(initial_model, self._mesh.protocol_version, "StartStudy.first")
             await self._dispatcher.requests.submit(StartStudy(study, initial_model))
         finally:
-            self._core.pinned -= pins
+            self._core.unpin_models(pins)
 
     def _resolve_base_model(self, study: Study) -> Digest | None:
         """Return the model of another study that this one starts from; None for a newly initialized model."""
@@ -136,13 +147,11 @@ class StudyStarter:
 
     async def _create_initial_model(self, study: Study, base: Digest | None) -> InitialModel:
         future: asyncio.Future[InitialModel] = asyncio.get_running_loop().create_future()
-        jobs = self._services.participant_jobs
+        jobs = self._jobs
         jobs.pause()  # training in progress resumes afterwards
         assignment = jobs.assign(WorkOrder("first", self._core.studies.next_round, base, study))
         job = functools.partial(jobs.create_initial_model, assignment)
-        self._services.participant_thread.submit(
-            job, functools.partial(_set_result, future), functools.partial(_set_exception, future)
-        )
+        self._thread.submit(job, functools.partial(_set_result, future), functools.partial(_set_exception, future))
         self._pending_models.add(future)
         try:
             return await future

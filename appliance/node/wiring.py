@@ -293,9 +293,19 @@ async def running_node(
         )
         elections = ElectionHistory(config.node)
         stack.push_async_callback(executor.close)
-        sender = EnvelopeSender(core, services, executor, environment.random)
+        sender = EnvelopeSender(core, executor, environment.random, mesh=mesh, consensus=consensus)
         dispatcher = callbacks.target = Dispatcher(core, services, executor, elections, sender, cluster=config.cluster)
-        study_starter = StudyStarter(core, services, executor, dispatcher, config.studies.first)
+        study_starter = StudyStarter(
+            core,
+            executor,
+            dispatcher,
+            config.studies.first,
+            jobs=participant_jobs,
+            thread=services.participant_thread,
+            mesh=mesh,
+            models=models,
+            clock=clock,
+        )
         stack.callback(study_starter.close)
         yield RunningNode(
             config,

@@ -1,28 +1,31 @@
 """Executes the aggregator's actions while this node is the leader."""
 
 import functools
-import logging
 from collections.abc import Callable
 from typing import assert_never
 
 import msgspec
 
 from appliance.common.buffers import BytesLike
+from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, RemoteError, StateError
-from appliance.common.ids import Monotonic, NodeName, Round, Term, short_digest
+from appliance.common.ids import NodeName, Round, Term
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.crypto.envelope.header import parse_header
-from appliance.exchange.aggregator_jobs import ExchangeInput
+from appliance.exchange.aggregator_jobs import AggregatorJobs, ExchangeInput
 from appliance.mesh.limits import DedupCache, KeyedRateLimiter
 from appliance.node.core import NodeCore
+from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.base import DeliverStatement, Dispatch, check_model_lost, ignore
+from appliance.node.handlers.model_requests import ModelRequester
 from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.services import Services
+from appliance.node.interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import ModelProposal, ModelRequest, SignedStatement, encode
 from appliance.protocol.versioning import downgrade_to
 from appliance.rounds import actions
 from appliance.rounds.aggregator_state import AggregationResult
+from appliance.storage.models import ModelStore
 
 MAX_QUEUED_ENVELOPES_PER_MEMBER = 4
 """Limit of the aggregator thread's queue, per member. More is treated as a flood; honest senders retry."""
@@ -32,26 +35,110 @@ DEDUP_CACHE_SIZE = 4096
 MODEL_BURST, MODELS_PER_S = 4.0, 0.1
 """Rate limit on models served to a member, reset each round. An honest member needs one or two, and backs off."""
 
-log = logging.getLogger(__name__)
 
-
-class AggregatorHandler:
-    """Decrypts envelopes, computes and proposes models, and signs leader statements. Runs on the event loop.
+class StatementSender:
+    """Signs this leader's statements and sends them to the members. Runs on the event loop.
 
     Args:
         deliver_locally: delivers a broadcast statement to this node's own participant.
+    """
+
+    def __init__(self, *, mesh: Mesh, credentials: Credentials, deliver_locally: DeliverStatement) -> None:
+        self._mesh = mesh
+        self._credentials = credentials
+        self._deliver_locally = deliver_locally
+
+    def send(self, action: actions.BroadcastStatement, body: BytesLike) -> None:
+        """Sign a statement and send it with ``body``. The local copy is not signed."""
+        statement = downgrade_to(action.statement, self._mesh.protocol_version)
+        payload = encode(statement)
+        identity = self._credentials.identity
+        signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload), memoryview(body))
+        if action.to is None:
+            self._mesh.broadcast(signed)
+            self._deliver_locally(statement)
+        else:
+            self._mesh.broadcast(signed, to=action.to)
+
+
+class Proposer:
+    """Passes the aggregator's proposals and leadership transfers to consensus. Runs on the event loop."""
+
+    def __init__(
+        self,
+        core: NodeCore,
+        executor: Executor,
+        *,
+        consensus: ConsensusEngine,
+        mesh: Mesh,
+        clock: Clock,
+        wall_clock: WallClock,
+        dispatch: Dispatch,
+    ) -> None:
+        self._core = core
+        self._executor = executor
+        self._consensus = consensus
+        self._mesh = mesh
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._dispatch = dispatch
+
+    def propose_model(self, model: GlobalModel) -> None:
+        """Propose a global model, with its study's digest and the current time."""
+        self._executor.spawn(
+            self._propose(self._with_study_digest(model).with_timestamp(self._wall_clock().timestamp()))
+        )
+
+    def propose_sum(self, masked_sum: MaskedSum) -> None:
+        """Propose a round's masked sum."""
+        self._executor.spawn(self._propose(masked_sum))
+
+    def transfer_leadership(self) -> None:
+        """Start a leadership transfer, and tell the core if it fails."""
+        self._executor.spawn(self._transfer_leadership())
+
+    def _with_study_digest(self, model: GlobalModel) -> GlobalModel:
+        plan = self._core.aggregator.plan
+        return model if plan is None else msgspec.structs.replace(model, study_digest=plan.study.digest)
+
+    async def _propose(self, entry: GlobalModel | MaskedSum) -> None:
+        content = msgspec.msgpack.encode(downgrade_to(entry, self._mesh.protocol_version))
+        try:
+            position = await self._consensus.propose(content)
+        except StateError:
+            raise
+        except OperatorError as error:
+            self._dispatch(self._core.on_own_proposal_rejected(str(error), self._clock()))
+            return
+        if position is None:
+            self._dispatch(self._core.on_proposal_dropped(self._clock()))
+
+    async def _transfer_leadership(self) -> None:
+        if not await self._consensus.resign():
+            self._dispatch(self._core.on_leadership_transfer_failed(self._clock()))
+
+
+class AggregatorHandler:
+    """Executes the aggregator's actions, decrypts envelopes and computes models. Runs on the event loop.
+
+    Args:
         on_exchange_message: receives decrypted messages that belong to an exchange protocol.
     """
 
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         sender: EnvelopeSender,
         *,
+        statements: StatementSender,
+        proposer: Proposer,
+        requester: ModelRequester,
+        jobs: AggregatorJobs,
+        mesh: Mesh,
+        models: ModelStore,
+        clock: Clock,
         dispatch: Dispatch,
-        deliver_locally: DeliverStatement,
         on_exchange_message: Callable[[NodeName, ExchangeInput], None],
     ) -> None:
         self._on_exchange_message = on_exchange_message
@@ -59,12 +146,16 @@ class AggregatorHandler:
         self._seen_envelopes = DedupCache(DEDUP_CACHE_SIZE)
         self._model_limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
         self._core = core
-        self._services = services
-        self._jobs = services.aggregator_jobs
+        self._jobs = jobs
+        self._mesh = mesh
+        self._models = models
+        self._clock = clock
         self._executor = executor
         self._dispatch = dispatch
         self._sender = sender
-        self._deliver_locally = deliver_locally
+        self._statements = statements
+        self._proposer = proposer
+        self._requester = requester
 
     def on_leadership_lost(self) -> None:
         """Drop the term's keys and sums after this node has lost leadership."""
@@ -75,9 +166,7 @@ class AggregatorHandler:
 
         Duplicates from the same peer are dropped: they follow a broken connection, or are meant to waste CPU time.
         """
-        if self._services.aggregator_thread.backlog >= MAX_QUEUED_ENVELOPES_PER_MEMBER * (
-            len(self._services.mesh.peers) + 1
-        ):
+        if self._executor.aggregator_backlog >= MAX_QUEUED_ENVELOPES_PER_MEMBER * (len(self._mesh.peers) + 1):
             raise RemoteError("too many envelopes are waiting to be decrypted")
         # Deduplicate per peer. Otherwise a peer could submit a salt first to get another peer's envelope dropped.
         if not self._seen_envelopes.add_if_new(peer, peer.encode() + parse_header(envelope).salt):
@@ -93,14 +182,14 @@ class AggregatorHandler:
         self._executor.on_envelope_error(peer, error)
         if not isinstance(error, RemoteError):
             term_and_round = self._core.term, self._core.studies.next_round
-            self._dispatch(self._core.aggregator.on_aggregation_failed(*term_and_round, str(error), self._now()))
+            self._dispatch(self._core.on_aggregation_failed(*term_and_round, str(error), self._clock()))
 
     def _on_decrypted(self, peer: NodeName, content: ExchangeInput | ModelRequest) -> None:
         if isinstance(content, ModelRequest):
             if self._limiter_round != self._core.studies.next_round:
                 self._limiter_round = self._core.studies.next_round
                 self._model_limiter = KeyedRateLimiter(MODELS_PER_S, MODEL_BURST)
-            if not self._model_limiter.allow(peer, self._now()):
+            if not self._model_limiter.allow(peer, self._clock()):
                 self._executor.log_rejection(f"a model request from {peer}", "too many requests in this round")
                 return
             serve = functools.partial(self._jobs.serve_model, content)
@@ -119,87 +208,47 @@ class AggregatorHandler:
             case actions.Aggregate() | actions.RestoreModel():
                 self._build_proposed_model(action)
             case actions.FetchModelFromPeer(digest, peer):
-                log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
-                request = functools.partial(self._services.participant_jobs.build_direct_model_request, digest)
-                self._executor.run_in_pool(request, functools.partial(self._services.mesh.send, peer))
+                self._requester.request_from_peer(digest, peer)
             case actions.Propose(model):
-                self._executor.spawn(
-                    self._propose(
-                        self._with_study_digest(model).with_timestamp(self._services.wall_clock().timestamp())
-                    )
-                )
+                self._proposer.propose_model(model)
             case actions.ProposeSum(masked_sum):
-                self._executor.spawn(self._propose(masked_sum))
+                self._proposer.propose_sum(masked_sum)
             case actions.ReleaseLeadership():
-                self._executor.spawn(self._transfer_leadership())
+                self._proposer.transfer_leadership()
             case _:
                 assert_never(action)
 
     def _broadcast_statement(self, action: actions.BroadcastStatement) -> None:
-        """Sign and send a statement, with the proposed model attached if requested. The local copy is not signed."""
+        """Send a statement, with the proposed model attached if requested."""
         statement = action.statement
         if not action.with_body or not isinstance(statement, ModelProposal):
-            self._send_signed(action, b"")
+            self._statements.send(action, b"")
             return
         if statement.kind == "sum":  # still masked, so it needs no encryption
-            self._send_signed(action, self._services.models.view(statement.digest))
+            self._statements.send(action, self._models.view(statement.digest))
             return
         seal = functools.partial(self._jobs.seal_proposed, statement.digest)
-        self._executor.run_on_aggregator(seal, functools.partial(self._send_signed, action))
-
-    def _send_signed(self, action: actions.BroadcastStatement, body: BytesLike) -> None:
-        statement = downgrade_to(action.statement, self._services.mesh.protocol_version)
-        payload = encode(statement)
-        identity = self._services.credentials.identity
-        signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload), memoryview(body))
-        if action.to is None:
-            self._services.mesh.broadcast(signed)
-            self._deliver_locally(statement)
-        else:
-            self._services.mesh.broadcast(signed, to=action.to)
+        self._executor.run_on_aggregator(seal, functools.partial(self._statements.send, action))
 
     def _on_key_ready(self, term: Term, key: tuple[bytes, bytes]) -> None:
-        self._dispatch(self._core.aggregator.on_key_ready(term, *key, self._now()))
+        self._dispatch(self._core.on_key_ready(term, *key, self._clock()))
 
     def _build_proposed_model(self, action: actions.Aggregate | actions.RestoreModel) -> None:
-        aggregator, term, round_ = self._core.aggregator, action.term, action.round
+        term, round_ = action.term, action.round
 
         def on_done(result: AggregationResult) -> None:
             self._executor.clear_fault("state")
-            self._dispatch(self._core.on_model_stored(result.digest, self._now()))
-            self._dispatch(aggregator.on_aggregated(term, round_, result, self._now()))
+            self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
+            self._dispatch(self._core.on_aggregated(term, round_, result, self._clock()))
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
             if isinstance(action, actions.RestoreModel):
-                check_model_lost(action.digest, self._core, self._services)
-            self._dispatch(aggregator.on_aggregation_failed(term, round_, str(error), self._now()))
+                check_model_lost(action.digest, self._core, self._models)
+            self._dispatch(self._core.on_aggregation_failed(term, round_, str(error), self._clock()))
 
         match action:
             case actions.Aggregate():
                 self._executor.run_on_aggregator(self._jobs.aggregate, on_done, on_error)
             case actions.RestoreModel(digest=target):
                 self._executor.run_on_aggregator(functools.partial(self._jobs.restore_model, target), on_done, on_error)
-
-    def _with_study_digest(self, model: GlobalModel) -> GlobalModel:
-        plan = self._core.aggregator.plan
-        return model if plan is None else msgspec.structs.replace(model, study_digest=plan.study.digest)
-
-    async def _propose(self, entry: GlobalModel | MaskedSum) -> None:
-        content = msgspec.msgpack.encode(downgrade_to(entry, self._services.mesh.protocol_version))
-        try:
-            position = await self._services.consensus.propose(content)
-        except StateError:
-            raise
-        except OperatorError as error:
-            self._dispatch(self._core.on_own_proposal_rejected(str(error), self._now()))
-            return
-        if position is None:
-            self._dispatch(self._core.aggregator.on_proposal_rejected(self._now()))
-
-    async def _transfer_leadership(self) -> None:
-        if not await self._services.consensus.resign():
-            self._dispatch(self._core.on_leadership_transfer_failed(self._now()))
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable
 
 from appliance.common.ids import Digest
 from appliance.node.core import NodeCore
-from appliance.node.services import Services
 from appliance.protocol.messages import LeaderStatement
 from appliance.rounds.actions import Action
+from appliance.storage.models import ModelStore
 
 Dispatch = Callable[[Iterable[Action]], None]
 """Executes the actions that the core returned for an event."""
@@ -19,7 +19,7 @@ def ignore(_: object) -> None:
     """Discard a job's result."""
 
 
-def check_model_lost(digest: Digest, core: NodeCore, services: Services) -> None:
+def check_model_lost(digest: Digest, core: NodeCore, models: ModelStore) -> None:
     """Tell the core if a failed job found a model corrupt and removed it, so that the model is fetched again."""
-    if not services.models.has(digest):
+    if not models.has(digest):
         core.on_models_removed(frozenset({digest}))

@@ -3,15 +3,17 @@
 import logging
 from collections.abc import Callable
 
+from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, Monotonic, Term
 from appliance.common.log_throttle import Throttle
 from appliance.common.model_metadata import GlobalModel, MaskedSum
 from appliance.common.settings import Cluster
 from appliance.node.core import NodeCore
+from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.services import Services
+from appliance.node.interfaces import ConsensusEngine
 from appliance.pki.request_signing import has_current_certificate, verify_request
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import SignedRequest
@@ -40,15 +42,21 @@ class ValidationHandler:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         cluster: Cluster,
         secagg: SecAggParticipantHandler,
         *,
+        consensus: ConsensusEngine,
+        credentials: Credentials,
+        clock: Clock,
+        wall_clock: WallClock,
         fetch: Callable[[Digest], None],
     ) -> None:
         self._core = core
-        self._services = services
+        self._consensus = consensus
+        self._credentials = credentials
+        self._clock = clock
+        self._wall_clock = wall_clock
         self._executor = executor
         self._cluster = cluster
         self._secagg = secagg
@@ -58,7 +66,7 @@ class ValidationHandler:
         self._objection: tuple[Term, Objection] | None = None
         self._lease_revoked = False
         self._position: tuple[Term, Index] = 0, 0
-        self._stalled_since = services.clock()
+        self._stalled_since = clock()
 
     def accepts(self, data: bytes) -> bool:
         """Implement ``StateMachine.is_well_formed``."""
@@ -67,13 +75,13 @@ class ValidationHandler:
     def has_valid_signature(self, request: SignedRequest) -> bool:
         """Return whether a request is signed by the site that it names as its author."""
         try:
-            verify_request(request, self._services.credentials.trust, self._cluster.name)
+            verify_request(request, self._credentials.trust, self._cluster.name)
         except RemoteError:
             return False
         return True
 
     def _is_current(self, request: SignedRequest) -> bool:
-        return has_current_certificate(request, self._services.credentials.trust, self._services.wall_clock())
+        return has_current_certificate(request, self._credentials.trust, self._wall_clock())
 
     def may_propose(self, request: SignedRequest) -> bool:
         """Return whether followers can be expected to accept a request's signature."""
@@ -81,14 +89,14 @@ class ValidationHandler:
 
     def validate(self, proposal: Proposal) -> Objection | None:
         """Implement ``StateMachine.validate``."""
-        core, now = self._core, self._services.clock()
+        core, now = self._core, self._clock()
         observations = Observations(
             node=core.node,
             is_signed=self.has_valid_signature,
             is_current=self._is_current,
             bootstrap_protocol=self._cluster.founding_protocol,
             stored=core.stored,
-            live=self._services.consensus.live_peers(),
+            live=self._consensus.live_peers(),
             cohort=self._secagg.verified_cohort,
             unmasked=self._secagg.unmasked,
             update=core.participant.pending_update,
@@ -118,7 +126,7 @@ class ValidationHandler:
 
     def tick(self) -> None:
         """Replace a leader whose entries are invalid, or are not committed in time."""
-        status, now = self._services.consensus.status(), self._services.clock()
+        status, now = self._consensus.status(), self._clock()
         position = status.term, status.commit_index
         if position != self._position or status.commit_index >= status.last_index:
             self._position, self._stalled_since = position, now
@@ -128,16 +136,16 @@ class ValidationHandler:
         was_revoked = self._lease_revoked
         self._lease_revoked = self._objection is not None and (is_late or self._objection[1].is_invalid)
         if self._lease_revoked:
-            self._services.consensus.revoke_lease()
+            self._consensus.revoke_lease()
         elif was_revoked:
-            self._services.consensus.restore_lease()
+            self._consensus.restore_lease()
         elif is_late and self._core.leader == self._core.node:
             self._stalled_since = now
             log.warning("resigning: too few members signed entry %d; see their logs", position[1] + 1)
             self._executor.spawn(self._resign())
 
     async def _resign(self) -> None:
-        await self._services.consensus.resign()
+        await self._consensus.resign()
 
     @property
     def faults(self) -> dict[str, str]:
@@ -145,7 +153,7 @@ class ValidationHandler:
         if self._objection is None:
             return {}
         objection = self._objection[1]
-        if not objection.is_invalid and self._services.clock() - self._stalled_since < REPORT_DELAY_S:
+        if not objection.is_invalid and self._clock() - self._stalled_since < REPORT_DELAY_S:
             return {}
         text = f"this node is not signing entry {objection.index} from leader {self._core.leader}: {objection.reason}"
         return {"validation": text}

@@ -5,18 +5,20 @@ import logging
 from typing import assert_never
 
 from appliance.common.absence import Absence
+from appliance.common.clock import Clock
 from appliance.common.errors import DiskFullError, PrivacyError, RemoteError, StateError
-from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, short_digest
-from appliance.exchange.participant_jobs import OpenedReceipt
+from appliance.common.ids import Digest, NodeName, Round, StudyName
+from appliance.exchange.participant_jobs import OpenedReceipt, ParticipantJobs
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.base import Dispatch, check_model_lost, ignore
-from appliance.node.handlers.sealed import EnvelopeSender
-from appliance.node.services import Services
-from appliance.protocol.messages import EnvelopeMessage, LeaderStatement, ModelProposal
+from appliance.node.handlers.model_requests import ModelRequester
+from appliance.node.interfaces import Mesh, Worker
+from appliance.protocol.messages import LeaderStatement, ModelProposal
 from appliance.rounds import actions
 from appliance.rounds.exchange import FinishedUpdate
 from appliance.site.work import WorkOrder
+from appliance.storage.models import ModelStore
 
 log = logging.getLogger(__name__)
 
@@ -25,14 +27,27 @@ class ParticipantHandler:
     """Runs local training, fetches models, and decrypts replies and proposed models. Runs on the event loop."""
 
     def __init__(
-        self, core: NodeCore, services: Services, executor: Executor, sender: EnvelopeSender, *, dispatch: Dispatch
+        self,
+        core: NodeCore,
+        executor: Executor,
+        requester: ModelRequester,
+        *,
+        jobs: ParticipantJobs,
+        thread: Worker,
+        mesh: Mesh,
+        models: ModelStore,
+        clock: Clock,
+        dispatch: Dispatch,
     ) -> None:
         self._core = core
-        self._services = services
-        self._jobs = services.participant_jobs
+        self._jobs = jobs
+        self._thread = thread
+        self._mesh = mesh
+        self._models = models
+        self._clock = clock
         self._executor = executor
         self._dispatch = dispatch
-        self._sender = sender
+        self._requester = requester
         self._round_key = b""
         self._last_trained: tuple[Round, Digest] | None = None
         self._buffered_proposal: tuple[ModelProposal, memoryview] | None = None
@@ -69,17 +84,15 @@ class ParticipantHandler:
         jobs = self._jobs
         match action:
             case actions.FetchModel(digest):
-                self._fetch(digest)
+                self._requester.request(digest)
             case actions.DiscardUpdate():
                 # Run on the training thread, so that this update's residual is settled before the next update exists.
                 discard = functools.partial(jobs.discard_update, action.update_id, action.key_id)
-                self._services.participant_thread.submit(
-                    discard, ignore, functools.partial(self._executor.report_fault, "state")
-                )
+                self._thread.submit(discard, ignore, functools.partial(self._executor.report_fault, "state"))
             case actions.StoreProposal():
                 self._store_proposal(action.digest)
             case actions.SendToLeader():
-                self._services.mesh.send(action.to, action.message)
+                self._mesh.send(action.to, action.message)
             case actions.Train():
                 self._train(action)
             case actions.StopTraining():
@@ -89,33 +102,10 @@ class ParticipantHandler:
             case _:
                 assert_never(action)
 
-    # Encryption needs the leader's key. The core retries once the leader has announced one.
-
-    def _fetch(self, digest: Digest) -> None:
-        announcement = self._core.participant.key_announcement
-        if announcement is not None:
-            log.debug("requesting model %s from the leader", short_digest(digest))
-            request = functools.partial(self._jobs.seal_model_request, digest, announcement)
-            self._executor.run_in_pool(request, self._on_request_sealed, self._on_seal_failed)
-        elif live := sorted(self._services.consensus.live_peers() & frozenset(self._services.mesh.peers)):
-            # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
-            # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
-            peer = live[self._services.random(1)[0] % len(live)]
-            direct_request = functools.partial(self._jobs.build_direct_model_request, digest)
-            self._executor.run_in_pool(direct_request, functools.partial(self._services.mesh.send, peer))
-
-    def _on_request_sealed(self, sealed: EnvelopeMessage) -> None:
-        self._executor.clear_fault("envelopes")
-        self._sender.send_request(sealed)
-
-    def _on_seal_failed(self, error: Exception) -> None:
-        """Report a fault: the leader may use a key type that this node does not allow."""
-        self._executor.report_fault("envelopes", error)
-
     def _train(self, action: actions.Train) -> None:
         state = self._core.studies.by_name.get(action.study)
         if state is None:  # the study was just deleted
-            self._dispatch(self._core.participant.on_training_stopped(self._now()))
+            self._dispatch(self._core.on_training_stopped(self._clock()))
             return
         initial = state.initial
         schema = initial.task, initial.classes, initial.columns, initial.metrics
@@ -127,7 +117,7 @@ class ParticipantHandler:
             )
         else:
             log.debug("training for round %d", action.round, extra={"round": action.round})
-        self._services.participant_thread.submit(
+        self._thread.submit(
             functools.partial(self._jobs.train, assignment),
             self._on_trained,
             functools.partial(self._on_training_failed, action),
@@ -135,30 +125,30 @@ class ParticipantHandler:
 
     def _on_trained(self, update: FinishedUpdate | None) -> None:
         if update is None:
-            self._dispatch(self._core.participant.on_training_stopped(self._now()))
+            self._dispatch(self._core.on_training_stopped(self._clock()))
         else:
             self._executor.clear_fault("training")
             self._last_trained = update.round, update.base
             self._jobs.publish_latest()
-            self._dispatch(self._core.participant.on_trained(update, self._now()))
+            self._dispatch(self._core.on_trained(update, self._clock()))
 
     def _on_training_failed(self, action: actions.Train, error: Exception) -> None:
         self._failed_study = action.study
         self._executor.report_fault("training", error)
-        check_model_lost(action.base, self._core, self._services)
-        self._dispatch(self._core.participant.on_training_failed(str(error), _absence_reason(error), self._now()))
+        check_model_lost(action.base, self._core, self._models)
+        self._dispatch(self._core.on_training_failed(str(error), _absence_reason(error), self._clock()))
 
     def _on_reply_decrypted(self, reply: OpenedReceipt | Digest) -> None:
         if not isinstance(reply, OpenedReceipt):
             self._on_model_stored(reply)
             return
         self._round_key = reply.receipt.round_key
-        self._dispatch(self._core.participant.on_submitter_event(reply.event, self._now()))
+        self._dispatch(self._core.on_submitter_event(reply.event, self._clock()))
 
     def _on_reply_failed(self, peer: NodeName, error: Exception) -> None:
         self._executor.on_envelope_error(peer, error)
         if isinstance(error, StateError):
-            self._dispatch(self._core.participant.on_store_failed(_absence_reason(error), self._now()))
+            self._dispatch(self._core.on_store_failed(_absence_reason(error), self._clock()))
 
     def _store_proposal(self, digest: Digest) -> None:
         buffered, self._buffered_proposal = self._buffered_proposal, None
@@ -173,14 +163,11 @@ class ParticipantHandler:
     def _on_proposal_unreadable(self, digest: Digest, error: Exception) -> None:
         if isinstance(error, StateError):
             self._executor.report_fault("state", error)
-        self._dispatch(self._core.participant.on_proposal_unreadable(digest, self._now()))
+        self._dispatch(self._core.on_proposal_unreadable(digest, self._clock()))
 
     def _on_model_stored(self, digest: Digest) -> None:
         self._executor.clear_fault("state")
-        self._dispatch(self._core.on_model_stored(digest, self._now()))
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()
+        self._dispatch(self._core.on_model_stored(digest, self._clock()))
 
 
 def _absence_reason(error: Exception) -> Absence:

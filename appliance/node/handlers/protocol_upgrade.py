@@ -7,12 +7,14 @@ from collections.abc import Callable
 import msgspec
 
 from appliance.common.absence import format_names
+from appliance.common.clock import Clock
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, Term
 from appliance.common.settings import Cluster
 from appliance.node.core import NodeCore
+from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
-from appliance.node.services import Services
+from appliance.node.interfaces import ConsensusEngine, Mesh
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import UpgradeReply, UpgradeRequest
 from appliance.protocol.requests import AcceptProtocol, ProtocolUpgrade, SignedRequest, SiteRequest, decode_site_request
@@ -28,13 +30,20 @@ class ProtocolUpgradeHandler:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         cluster: Cluster,
+        *,
+        consensus: ConsensusEngine,
+        mesh: Mesh,
+        credentials: Credentials,
+        clock: Clock,
         is_signed: Callable[[SignedRequest], bool],
     ) -> None:
         self._core = core
-        self._services = services
+        self._consensus = consensus
+        self._mesh = mesh
+        self._credentials = credentials
+        self._clock = clock
         self._executor = executor
         self._cluster = cluster
         self._is_signed = is_signed
@@ -62,10 +71,10 @@ class ProtocolUpgradeHandler:
         Raises:
             OperatorError: a member has not signed.
         """
-        term, deadline = self._core.term, self._services.clock() + COLLECT_TIMEOUT_S
+        term, deadline = self._core.term, self._clock() + COLLECT_TIMEOUT_S
         self._signatures = {self._core.node: self._sign(term)}
         while self._core.term == term and self._core.is_leading:
-            members = self._services.consensus.status().membership.names
+            members = self._consensus.status().membership.names
             if self._proposed_in_term == term:
                 return True
             if not (missing := members - self._signatures.keys()):
@@ -73,19 +82,19 @@ class ProtocolUpgradeHandler:
                 return await self._propose(
                     ProtocolUpgrade(PROTOCOL_VERSION, {n: self._signatures[n] for n in sorted(members)})
                 )
-            if self._services.clock() >= deadline:
+            if self._clock() >= deadline:
                 raise OperatorError(
                     f"no signature from {format_names(missing)}: upgrade and start each member, or remove it"
                 )
             for node in sorted(missing):
-                self._services.mesh.send(node, UpgradeRequest(term, PROTOCOL_VERSION))
+                self._mesh.send(node, UpgradeRequest(term, PROTOCOL_VERSION))
             await asyncio.sleep(RETRY_INTERVAL_S)
         return False
 
     async def _propose(self, upgrade: ProtocolUpgrade) -> bool:
         position = None
         try:
-            position = await self._services.consensus.propose(msgspec.msgpack.encode(upgrade))
+            position = await self._consensus.propose(msgspec.msgpack.encode(upgrade))
         finally:
             if position is None:
                 self._proposed_in_term = None
@@ -97,7 +106,7 @@ class ProtocolUpgradeHandler:
             return
         if isinstance(message, UpgradeRequest):
             if peer == self._core.leader and message.protocol == PROTOCOL_VERSION:
-                self._services.mesh.send(peer, UpgradeReply(message.term, self._sign(message.term)))
+                self._mesh.send(peer, UpgradeReply(message.term, self._sign(message.term)))
             return
         request = decode_site_request(message.signed)
         expected = peer, AcceptProtocol(PROTOCOL_VERSION, message.term)
@@ -107,4 +116,4 @@ class ProtocolUpgradeHandler:
 
     def _sign(self, term: Term) -> SignedRequest:
         request = SiteRequest(bytes(16), self._core.node, 1, AcceptProtocol(PROTOCOL_VERSION, term))
-        return sign_request(request, self._services.credentials.identity, self._cluster.name)
+        return sign_request(request, self._credentials.identity, self._cluster.name)

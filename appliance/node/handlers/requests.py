@@ -10,19 +10,22 @@ from typing import cast
 
 import msgspec
 
+from appliance.common.clock import Clock, WallClock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import NodeName, RequestId, Version
 from appliance.common.log_throttle import Throttle
 from appliance.common.model_metadata import MAX_WALL_TIME
+from appliance.common.random import RandomBytes
 from appliance.common.settings import Cluster, Member
 from appliance.common.study import Study, find_study_error
 from appliance.consensus.addresses import resolve_members
 from appliance.node.core import NodeCore
+from appliance.node.credentials import Credentials
 from appliance.node.executor import Executor
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
+from appliance.node.interfaces import ConsensusEngine, Mesh
 from appliance.node.monitoring.peer_reports import PeerVersions
-from appliance.node.services import Services
 from appliance.operator.views import MembersView
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.messages import ForwardedReply, ForwardedRequest
@@ -92,8 +95,8 @@ MAX_CONCURRENT_REQUESTS = 100
 log = logging.getLogger(__name__)
 
 
-class RequestHandler:
-    """Forwards requests to the leader, and executes them on the leader. Runs on the event loop.
+class RequestProcessor:
+    """Validates and executes requests on the leader. Runs on the event loop.
 
     Args:
         roll_back: starts a rollback to an earlier model; raises OperatorError.
@@ -102,26 +105,176 @@ class RequestHandler:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
-        executor: Executor,
         cluster: Cluster,
         *,
+        consensus: ConsensusEngine,
+        wall_clock: WallClock,
         peer_versions: PeerVersions,
         roll_back: Callable[[Version, RequestId], None],
         validation: ValidationHandler,
         upgrade: ProtocolUpgradeHandler,
     ) -> None:
         self._core = core
-        self._services = services
-        self._executor = executor
         self._cluster = cluster
+        self._consensus = consensus
+        self._wall_clock = wall_clock
         self._peer_versions = peer_versions
         self._roll_back = roll_back
         self._validation = validation
         self._upgrade = upgrade
+        self._removal_lock = asyncio.Lock()
+
+    async def execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
+        """Execute a request. Return the rejection reason, "" once it is committed, or None if the outcome is unknown.
+
+        A previous leader may have executed it already. In a new cluster, it waits until the protocol version is
+        committed. Raises OperatorError.
+        """
+        if await self._wait_for_result(lambda: None if self._upgrade.is_bootstrapping else "") is None:
+            return None
+        return await self._execute(sender, message)
+
+    async def _execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
+        id_, request = message.id, message.request
+        is_new = id_ not in self._core.studies.results
+        if isinstance(request, SignedRequest):
+            return await self._execute_signed(sender, id_, request, is_new=is_new)
+        if is_new:
+            self._peer_versions.check(request)  # check again: the sender may know less about the other members
+        consensus = self._consensus
+        match request:
+            case RollBack(version):
+                if is_new:
+                    self._roll_back(version, id_)
+                return await self._wait_for_result(lambda: self._rollback_result(id_))
+            case AddMember():
+                return await self._add(request)
+            case Finalize():
+                return await self._finalize()
+            case EnableBft():
+                if not consensus.status().membership.guarded:
+                    await consensus.enable_bft()
+                return await self._wait_for_result(lambda: "" if consensus.status().membership.guarded else None)
+            case _:
+                return "this request must be signed by the requesting site"
+
+    async def _execute_signed(
+        self, sender: NodeName, id_: RequestId, signed: SignedRequest, *, is_new: bool
+    ) -> str | None:
+        """Execute a signed request. Returns the same values as ``execute``."""
+        request = decode_site_request(signed)
+        if (request.request, request.by) != (id_, sender) or not self._validation.may_propose(signed):
+            return "the requesting site's signature is invalid, or its certificate is revoked or expired"
+        if is_new:
+            self._peer_versions.check(request.change)
+        if isinstance(request.change, StartStudy) and (problem := find_study_error(request.change.study)):
+            return problem  # reject it before it is replicated
+        if isinstance(request.change, AddMember):
+            is_pending = self._check_addition(request.change)
+            rejection = await self._commit(id_, signed, is_new=is_new) if is_pending else ""
+            return await self._add(request.change) if rejection == "" else rejection
+        if isinstance(request.change, AuthorizeRollback) and is_new:
+            self._core.rollback_target(request.change.version)  # or the log would authorize a rejected rollback
+        if not isinstance(request.change, RemoveMember):
+            return await self._commit(id_, signed, is_new=is_new)
+        node, wanted = request.change.node, request.change.wanted
+        # Serialize removals: if a site withdrew its request between the count and the removal, no node would sign it.
+        async with self._removal_lock:
+            if is_new and wanted:
+                self._check_removal(node)
+            rejection = await self._commit(id_, signed, is_new=is_new)
+            return await self._remove(node) if rejection == "" and wanted else rejection
+
+    async def _commit(self, id_: RequestId, signed: SignedRequest, *, is_new: bool) -> str | None:
+        if is_new:
+            now = min(max(self._wall_clock().timestamp(), 0.0), MAX_WALL_TIME)
+            entry = msgspec.structs.replace(signed, at=now)
+            if await self._consensus.propose(msgspec.msgpack.encode(entry)) is None:
+                return None
+        return await self._wait_for_result(lambda: self._core.studies.results.get(id_))
+
+    async def _finalize(self) -> str | None:
+        if self._core.studies.protocol < PROTOCOL_VERSION and not await self._upgrade.finalize():
+            return None
+        return await self._wait_for_result(lambda: "" if self._core.studies.protocol >= PROTOCOL_VERSION else None)
+
+    def _check_addition(self, request: AddMember) -> bool:
+        """Return whether the node still has to be added. Raises OperatorError if it can't be."""
+        current = members_view(self._consensus.status().membership, self._cluster)
+        check_addition(request.node, request.member, current)
+        existing = {**current.voters, **current.learners}.get(request.node)
+        if existing not in (None, request.member):
+            raise OperatorError(f"{request.node} is already a member of the cluster")
+        return existing is None
+
+    async def _add(self, request: AddMember) -> str | None:
+        consensus = self._consensus
+        if self._check_addition(request):
+            await consensus.add_member(request.node, request.member)
+        return await self._wait_for_result(lambda: "" if request.node in consensus.status().membership.names else None)
+
+    def _check_removal(self, node: NodeName) -> None:
+        membership = self._consensus.status().membership
+        if node not in membership.names:
+            raise OperatorError(f"{node} is not a member of the cluster")
+        waiting = (state.study for state in self._core.studies.queue())
+        check_removal(node, members_view(membership, self._cluster), waiting)
+
+    async def _remove(self, node: NodeName) -> str | None:
+        """Remove a member if enough sites have requested it."""
+        consensus = self._consensus
+        membership = consensus.status().membership
+        if node not in membership.names or not may_remove(node, self._core.studies.removals.get(node, ()), membership):
+            return ""
+        await consensus.remove_member(node)
+        return await self._wait_for_result(lambda: None if node in consensus.status().membership.names else "")
+
+    async def _wait_for_result(self, poll: Callable[[], str | None]) -> str | None:
+        """Poll until there is a result. Return None if this node loses leadership first."""
+        term = self._core.term
+        while (result := poll()) is None:
+            if self._core.term != term or not self._core.is_leading:
+                return None
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return result
+
+    def _rollback_result(self, id_: RequestId) -> str | None:
+        rollback = self._core.aggregator.rollback
+        if not self._core.is_leading or (rollback is not None and rollback.request == id_):
+            return None
+        aborted = f"the rollback was aborted: see the log of {self._core.node}, then retry"
+        return self._core.studies.results.get(id_, aborted)
+
+
+class RequestHandler:
+    """Signs and forwards requests; on the leader, deduplicates and answers them. Runs on the event loop."""
+
+    def __init__(
+        self,
+        core: NodeCore,
+        executor: Executor,
+        cluster: Cluster,
+        *,
+        consensus: ConsensusEngine,
+        mesh: Mesh,
+        credentials: Credentials,
+        random: RandomBytes,
+        clock: Clock,
+        peer_versions: PeerVersions,
+        processor: RequestProcessor,
+    ) -> None:
+        self._core = core
+        self._consensus = consensus
+        self._mesh = mesh
+        self._credentials = credentials
+        self._random = random
+        self._clock = clock
+        self._executor = executor
+        self._cluster = cluster
+        self._peer_versions = peer_versions
+        self._processor = processor
         self._promotion_throttle = Throttle(RETRY_INTERVAL_S)
         self._sequence_number = 0
-        self._removal_lock = asyncio.Lock()
         self._pending_replies: dict[RequestId, asyncio.Future[str]] = {}
         self._in_progress: set[RequestId] = set()
         self._reply_cache: dict[RequestId, str] = {}
@@ -133,20 +286,20 @@ class RequestHandler:
             OperatorError: the request was rejected, or its outcome is unknown.
         """
         self._peer_versions.check(request)
-        request_id = id_ or self._services.random(16)
+        request_id = id_ or self._random(16)
         studies = self._core.studies
         if isinstance(request, Finalize) and studies.protocol >= PROTOCOL_VERSION:
             return
         if isinstance(request, RollBack) and studies.protocol >= SIGNED_CHANGES_VERSION and studies.current is not None:
             authorization = AuthorizeRollback(request_id, studies.current.digest, request.version)
-            await self._submit_with_retry(self._services.random(16), authorization)
+            await self._submit_with_retry(self._random(16), authorization)
         await self._submit_with_retry(request_id, request)
 
     async def _submit_with_retry(self, request_id: RequestId, request: Request | Change) -> None:
         reply = self._pending_replies[request_id] = asyncio.get_running_loop().create_future()
-        deadline, was_sent = self._services.clock() + REPLY_TIMEOUT_S, False
+        deadline, was_sent = self._clock() + REPLY_TIMEOUT_S, False
         try:
-            while self._services.clock() < deadline:
+            while self._clock() < deadline:
                 was_sent |= self._send(request_id, request)
                 await asyncio.wait([reply], timeout=RETRY_INTERVAL_S)
                 if request == RemoveMember(self._core.node) and not self._core.is_member:
@@ -169,13 +322,11 @@ class RequestHandler:
         """Wait until this node has applied the result, so that an operator's next query sees it (read-your-writes)."""
         while (
             self._needs_signature(request) or isinstance(request, EnableBft | Finalize)
-        ) and self._services.clock() < deadline:
+        ) and self._clock() < deadline:
             if isinstance(request, Finalize) and self._core.studies.protocol >= PROTOCOL_VERSION:
                 return
-            is_bft_enabled = isinstance(request, EnableBft) and self._services.consensus.status().membership.guarded
-            is_added = (
-                isinstance(request, AddMember) and request.node in self._services.consensus.status().membership.names
-            )
+            is_bft_enabled = isinstance(request, EnableBft) and self._consensus.status().membership.guarded
+            is_added = isinstance(request, AddMember) and request.node in self._consensus.status().membership.names
             if is_bft_enabled or is_added or id_ in self._core.studies.results:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -190,9 +341,9 @@ class RequestHandler:
         node, studies = self._core.node, self._core.studies
         if studies.protocol < SIGNED_CHANGES_VERSION or node in studies.authorized.promotions:
             return
-        is_learner = node in self._services.consensus.status().membership.learners
-        if is_learner and self._promotion_throttle.allows(node, self._services.clock()):
-            self._send(self._services.random(16), Promote())
+        is_learner = node in self._consensus.status().membership.learners
+        if is_learner and self._promotion_throttle.allows(node, self._clock()):
+            self._send(self._random(16), Promote())
 
     def _send(self, id_: RequestId, request: Request | Change) -> bool:
         """Send a request to the leader. Return False if there is none, or if this node is not a member."""
@@ -206,16 +357,14 @@ class RequestHandler:
         if leader == self._core.node:
             self._on_request(leader, message)
         else:
-            self._services.mesh.send(leader, message)
+            self._mesh.send(leader, message)
         return True
 
     def _sign(self, id_: RequestId, change: Change) -> SignedRequest:
         node = self._core.node
         self._sequence_number = max(self._sequence_number + 1, self._core.studies.next_sequence_number(node))
-        request = SiteRequest(
-            id_, node, self._sequence_number, downgrade_to(change, self._services.mesh.protocol_version)
-        )
-        return sign_request(request, self._services.credentials.identity, self._cluster.name)
+        request = SiteRequest(id_, node, self._sequence_number, downgrade_to(change, self._mesh.protocol_version))
+        return sign_request(request, self._credentials.identity, self._cluster.name)
 
     def submit_nowait(self, action: SubmitRequest) -> None:
         """Send a request of the core without waiting for the reply. The core retries if it has no effect."""
@@ -246,11 +395,8 @@ class RequestHandler:
     async def _process(self, peer: NodeName, message: ForwardedRequest) -> None:
         rejection = self._reply_cache.get(message.id)  # present if the earlier reply was lost
         try:
-            if (
-                rejection is None
-                and await self._wait_for_result(lambda: None if self._upgrade.is_bootstrapping else "") == ""
-            ):
-                rejection = await self._execute(peer, message)
+            if rejection is None:
+                rejection = await self._processor.execute(peer, message)
         except StateError:
             pass  # raised by consensus, which reports the error itself and stops this node
         except OperatorError as error:
@@ -265,119 +411,4 @@ class RequestHandler:
         if peer == self._core.node:
             self._on_reply(ForwardedReply(message.id, rejection))
         else:
-            self._services.mesh.send(peer, ForwardedReply(message.id, rejection))
-
-    async def _execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
-        """Execute a request. Return the rejection reason, "" once it is committed, or None if the outcome is unknown.
-
-        A previous leader may have executed it already. Raises OperatorError.
-        """
-        id_, request = message.id, message.request
-        is_new = id_ not in self._core.studies.results
-        if isinstance(request, SignedRequest):
-            return await self._execute_signed(sender, id_, request, is_new=is_new)
-        if is_new:
-            self._peer_versions.check(request)  # check again: the sender may know less about the other members
-        consensus = self._services.consensus
-        match request:
-            case RollBack(version):
-                if is_new:
-                    self._roll_back(version, id_)
-                return await self._wait_for_result(lambda: self._rollback_result(id_))
-            case AddMember():
-                return await self._add(request)
-            case Finalize():
-                return await self._finalize()
-            case EnableBft():
-                if not consensus.status().membership.guarded:
-                    await consensus.enable_bft()
-                return await self._wait_for_result(lambda: "" if consensus.status().membership.guarded else None)
-            case _:
-                return "this request must be signed by the requesting site"
-
-    async def _execute_signed(
-        self, sender: NodeName, id_: RequestId, signed: SignedRequest, *, is_new: bool
-    ) -> str | None:
-        """Execute a signed request. Returns the same values as ``_execute``."""
-        request = decode_site_request(signed)
-        if (request.request, request.by) != (id_, sender) or not self._validation.may_propose(signed):
-            return "the requesting site's signature is invalid, or its certificate is revoked or expired"
-        if is_new:
-            self._peer_versions.check(request.change)
-        if isinstance(request.change, StartStudy) and (problem := find_study_error(request.change.study)):
-            return problem  # reject it before it is replicated
-        if isinstance(request.change, AddMember):
-            is_pending = self._check_addition(request.change)
-            rejection = await self._commit(id_, signed, is_new=is_new) if is_pending else ""
-            return await self._add(request.change) if rejection == "" else rejection
-        if isinstance(request.change, AuthorizeRollback) and is_new:
-            self._core.rollback_target(request.change.version)  # or the log would authorize a rejected rollback
-        if not isinstance(request.change, RemoveMember):
-            return await self._commit(id_, signed, is_new=is_new)
-        node, wanted = request.change.node, request.change.wanted
-        # Serialize removals: if a site withdrew its request between the count and the removal, no node would sign it.
-        async with self._removal_lock:
-            if is_new and wanted:
-                self._check_removal(node)
-            rejection = await self._commit(id_, signed, is_new=is_new)
-            return await self._remove(node) if rejection == "" and wanted else rejection
-
-    async def _commit(self, id_: RequestId, signed: SignedRequest, *, is_new: bool) -> str | None:
-        if is_new:
-            now = min(max(self._services.wall_clock().timestamp(), 0.0), MAX_WALL_TIME)
-            entry = msgspec.structs.replace(signed, at=now)
-            if await self._services.consensus.propose(msgspec.msgpack.encode(entry)) is None:
-                return None
-        return await self._wait_for_result(lambda: self._core.studies.results.get(id_))
-
-    async def _finalize(self) -> str | None:
-        if self._core.studies.protocol < PROTOCOL_VERSION and not await self._upgrade.finalize():
-            return None
-        return await self._wait_for_result(lambda: "" if self._core.studies.protocol >= PROTOCOL_VERSION else None)
-
-    def _check_addition(self, request: AddMember) -> bool:
-        """Return whether the node still has to be added. Raises OperatorError if it can't be."""
-        current = members_view(self._services.consensus.status().membership, self._cluster)
-        check_addition(request.node, request.member, current)
-        existing = {**current.voters, **current.learners}.get(request.node)
-        if existing not in (None, request.member):
-            raise OperatorError(f"{request.node} is already a member of the cluster")
-        return existing is None
-
-    async def _add(self, request: AddMember) -> str | None:
-        consensus = self._services.consensus
-        if self._check_addition(request):
-            await consensus.add_member(request.node, request.member)
-        return await self._wait_for_result(lambda: "" if request.node in consensus.status().membership.names else None)
-
-    def _check_removal(self, node: NodeName) -> None:
-        membership = self._services.consensus.status().membership
-        if node not in membership.names:
-            raise OperatorError(f"{node} is not a member of the cluster")
-        waiting = (state.study for state in self._core.studies.queue())
-        check_removal(node, members_view(membership, self._cluster), waiting)
-
-    async def _remove(self, node: NodeName) -> str | None:
-        """Remove a member if enough sites have requested it."""
-        consensus = self._services.consensus
-        membership = consensus.status().membership
-        if node not in membership.names or not may_remove(node, self._core.studies.removals.get(node, ()), membership):
-            return ""
-        await consensus.remove_member(node)
-        return await self._wait_for_result(lambda: None if node in consensus.status().membership.names else "")
-
-    async def _wait_for_result(self, poll: Callable[[], str | None]) -> str | None:
-        """Poll until there is a result. Return None if this node loses leadership first."""
-        term = self._core.term
-        while (result := poll()) is None:
-            if self._core.term != term or not self._core.is_leading:
-                return None
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return result
-
-    def _rollback_result(self, id_: RequestId) -> str | None:
-        rollback = self._core.aggregator.rollback
-        if not self._core.is_leading or (rollback is not None and rollback.request == id_):
-            return None
-        aborted = f"the rollback was aborted: see the log of {self._core.node}, then retry"
-        return self._core.studies.results.get(id_, aborted)
+            self._mesh.send(peer, ForwardedReply(message.id, rejection))

@@ -8,20 +8,24 @@ import functools
 from random import Random
 from typing import assert_never
 
+from appliance.common.clock import Clock
 from appliance.common.errors import RemoteError
-from appliance.common.ids import Monotonic, NodeName, Term
+from appliance.common.ids import NodeName, Term
 from appliance.crypto.envelope.header import EnvelopeKind, Header, parse_header
 from appliance.crypto.envelope.padding import padded_length
+from appliance.exchange.aggregator_jobs import AggregatorJobs
+from appliance.exchange.participant_jobs import ParticipantJobs
 from appliance.exchange.sealed import actions
 from appliance.exchange.sealed.actions import RequestToken, SendUpdate, TokenReceived
 from appliance.exchange.sealed.anonymous_routing import CrowdsRouter, ForwardToPeer, NextHop
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.base import Dispatch, check_model_lost, ignore
-from appliance.node.services import Services
+from appliance.node.interfaces import ConsensusEngine, Mesh
 from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope, TokenReply, TokenRequest
 from appliance.rounds.plan import RoundPlan
 from appliance.storage.checksummed import Absent
+from appliance.storage.models import ModelStore
 
 
 class EnvelopeSender:
@@ -34,12 +38,15 @@ class EnvelopeSender:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         random: Random,
+        *,
+        mesh: Mesh,
+        consensus: ConsensusEngine,
     ) -> None:
         self._core = core
-        self._services = services
+        self._mesh = mesh
+        self._consensus = consensus
         self._executor = executor
         self._random = random
         self._router = CrowdsRouter(core.node, random)
@@ -64,7 +71,7 @@ class EnvelopeSender:
     async def _send_update(self, sealed: EnvelopeMessage, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         if self._core.leader == self._core.node:
-            self._services.mesh.send(self._core.node, sealed)
+            self._mesh.send(self._core.node, sealed)
         elif self._is_for_leader(parse_header(sealed.envelope)):
             self._route(sealed, self._router.first_hop(self._relays()))
 
@@ -84,7 +91,7 @@ class EnvelopeSender:
             raise RemoteError("forwarded an envelope that is not an update")
         sealed = EnvelopeMessage(message.envelope)
         if self._core.leader == self._core.node:
-            self._services.mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
+            self._mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
         elif self._is_for_leader(header):
             hop = self._router.next_hop(header.salt, self._relays())
             if hop is None:
@@ -100,20 +107,20 @@ class EnvelopeSender:
         if sealed is None:
             return
         if self._is_direct:
-            self._services.mesh.send(peer, sealed)
+            self._mesh.send(peer, sealed)
         else:
             self.broadcast(sealed)
 
     def broadcast(self, sealed: EnvelopeMessage | None) -> None:
         """Send an envelope to all nodes, including this one. Only its recipient can decrypt it."""
         if sealed is not None:
-            self._services.mesh.broadcast(sealed)
-            self._services.mesh.send(self._core.node, sealed)
+            self._mesh.broadcast(sealed)
+            self._mesh.send(self._core.node, sealed)
 
     def _route(self, sealed: EnvelopeMessage, hop: NextHop, tried: frozenset[NodeName] = frozenset()) -> None:
         if isinstance(hop, ForwardToPeer):
             reroute = functools.partial(self._reroute, sealed, tried | {hop.peer})
-            self._services.mesh.send(hop.peer, RelayedEnvelope(sealed.envelope), reroute)
+            self._mesh.send(hop.peer, RelayedEnvelope(sealed.envelope), reroute)
         else:
             self._deliver(sealed)
 
@@ -129,11 +136,11 @@ class EnvelopeSender:
         if not self._is_direct:
             self.broadcast(sealed)
         elif self._core.leader is not None:
-            self._services.mesh.send(self._core.leader, sealed)
+            self._mesh.send(self._core.leader, sealed)
 
     def _relays(self) -> frozenset[NodeName]:
         """Return the candidate hops: all live members except the leader."""
-        live = self._services.consensus.live_peers() & frozenset(self._services.mesh.peers)
+        live = self._consensus.live_peers() & frozenset(self._mesh.peers)
         return (live | {self._core.node}) - {self._core.leader or ""}
 
     def _is_for_leader(self, header: Header) -> bool:
@@ -144,11 +151,22 @@ class SealedAggregatorHandler:
     """The aggregator's side of a sealed round: keys, blind tokens and decrypted updates. Runs on the event loop."""
 
     def __init__(
-        self, core: NodeCore, services: Services, executor: Executor, sender: EnvelopeSender, *, dispatch: Dispatch
+        self,
+        core: NodeCore,
+        executor: Executor,
+        sender: EnvelopeSender,
+        *,
+        jobs: AggregatorJobs,
+        mesh: Mesh,
+        models: ModelStore,
+        clock: Clock,
+        dispatch: Dispatch,
     ) -> None:
         self._core = core
-        self._services = services
-        self._jobs = services.aggregator_jobs
+        self._jobs = jobs
+        self._mesh = mesh
+        self._models = models
+        self._clock = clock
         self._executor = executor
         self._sender = sender
         self._dispatch = dispatch
@@ -159,13 +177,13 @@ class SealedAggregatorHandler:
         if update.rejection and update.round >= self._core.studies.next_round:
             # Omit the delivering peer: the log must not reveal an update's author.
             self._executor.log_rejection("an update", update.rejection)
-        self._dispatch(self._core.aggregator.on_collector_event(update, self._now()))
+        self._dispatch(self._core.on_collector_event(update, self._clock()))
 
     def on_token_request(self, member: NodeName, request: TokenRequest) -> None:
         """Handle a member's request for a blind token."""
         if member in self._core.aggregator.membership.members:
             event, term_and_round = actions.TokenRequested(member, request.blinded), (request.term, request.round)
-            self._dispatch(self._core.aggregator.on_collector_event(event, self._now(), for_round=term_and_round))
+            self._dispatch(self._core.on_collector_event(event, self._clock(), for_round=term_and_round))
 
     def execute(
         self, action: actions.StartCollecting | actions.SignToken | actions.AddUpdate | actions.SendReceipt
@@ -185,17 +203,19 @@ class SealedAggregatorHandler:
                 assert_never(action)
 
     def _start_round(self, term: Term, plan: RoundPlan) -> None:
-        aggregator, round_ = self._core.aggregator, plan.round
+        round_ = plan.round
 
         def on_started(token_key: bytes) -> None:
             self._dispatch(
-                aggregator.on_collector_event(actions.TokenKeyCreated(token_key), self._now(), for_round=(term, round_))
+                self._core.on_collector_event(
+                    actions.TokenKeyCreated(token_key), self._clock(), for_round=(term, round_)
+                )
             )
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
-            check_model_lost(plan.base, self._core, self._services)
-            self._dispatch(aggregator.on_aggregation_failed(term, round_, str(error), self._now()))
+            check_model_lost(plan.base, self._core, self._models)
+            self._dispatch(self._core.on_aggregation_failed(term, round_, str(error), self._clock()))
 
         args = (round_, plan.base, plan.study, plan.initial)
         start = functools.partial(self._jobs.start_round, *args, kind=plan.kind)
@@ -209,21 +229,29 @@ class SealedAggregatorHandler:
                 self._executor.report_fault("aggregation", error)
 
         sign = functools.partial(self._jobs.sign_token, member, blinded)
-        self._executor.run_on_aggregator(sign, functools.partial(self._services.mesh.send, member), on_error)
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()
+        self._executor.run_on_aggregator(sign, functools.partial(self._mesh.send, member), on_error)
 
 
 class SealedParticipantHandler:
     """The participant's side of a sealed round: obtains a token and submits the update. Runs on the event loop."""
 
     def __init__(
-        self, core: NodeCore, services: Services, executor: Executor, sender: EnvelopeSender, *, dispatch: Dispatch
+        self,
+        core: NodeCore,
+        executor: Executor,
+        sender: EnvelopeSender,
+        *,
+        jobs: ParticipantJobs,
+        mesh: Mesh,
+        models: ModelStore,
+        clock: Clock,
+        dispatch: Dispatch,
     ) -> None:
         self._core = core
-        self._services = services
-        self._jobs = services.participant_jobs
+        self._jobs = jobs
+        self._mesh = mesh
+        self._models = models
+        self._clock = clock
         self._executor = executor
         self._sender = sender
         self._dispatch = dispatch
@@ -237,7 +265,7 @@ class SealedParticipantHandler:
                     self._jobs.build_token_request, action.term, action.round, action.token_key
                 )
                 self._executor.run_in_pool(
-                    request_token, functools.partial(self._services.mesh.send, action.leader), self._on_token_failed
+                    request_token, functools.partial(self._mesh.send, action.leader), self._on_token_failed
                 )
             case SendUpdate():
                 self._deliver(action)
@@ -255,7 +283,7 @@ class SealedParticipantHandler:
             return
 
         def on_done(_: None) -> None:
-            self._dispatch(self._core.participant.on_submitter_event(TokenReceived(request.token_key), self._now()))
+            self._dispatch(self._core.on_submitter_event(TokenReceived(request.token_key), self._clock()))
 
         unblind = functools.partial(self._jobs.finalize_token, request.token_key, message.signature)
         self._executor.run_in_pool(unblind, on_done, self._on_token_failed)
@@ -277,7 +305,7 @@ class SealedParticipantHandler:
     def _on_update_sealed(self, action: SendUpdate, sealed: EnvelopeMessage | Absent | None) -> None:
         self._executor.clear_fault("envelopes")
         if isinstance(sealed, Absent):
-            lost = self._core.participant.on_update_lost(action.update_id, sealed.reason, self._now())
+            lost = self._core.on_update_lost(action.update_id, sealed.reason, self._clock())
             self._dispatch(lost)
         else:
             self._sender.send_update(action.max_delay_s, sealed)
@@ -287,7 +315,4 @@ class SealedParticipantHandler:
         self._executor.report_fault("envelopes", error)
         current_round = self._core.participant.round_announcement
         if current_round is not None:
-            check_model_lost(current_round.base, self._core, self._services)
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()
+            check_model_lost(current_round.base, self._core, self._models)

@@ -2,17 +2,18 @@
 
 import functools
 
+from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError
-from appliance.common.ids import Digest, Monotonic, NodeName, Round
+from appliance.common.ids import Digest, NodeName, Round
 from appliance.crypto.envelope.seal import seal_under_key
 from appliance.exchange.secagg.aggregator import MaskedUpdateReceived, ShareStatus
-from appliance.exchange.secagg.jobs import InvalidSumError
+from appliance.exchange.secagg.jobs import InvalidSumError, SecAggJobs
 from appliance.exchange.secagg.unmasking import SeedRecovery
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.base import Dispatch
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
-from appliance.node.services import Services
+from appliance.node.interfaces import Mesh
 from appliance.protocol.secagg_messages import (
     MaskedUpdate,
     MaskedUpdateAck,
@@ -31,15 +32,19 @@ class SecAggAggregatorHandler:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         participant: SecAggParticipantHandler,
         *,
+        jobs: SecAggJobs,
+        mesh: Mesh,
+        clock: Clock,
         dispatch: Dispatch,
     ) -> None:
         """``participant``: this node's participant handler, which unmasks the sum as on every other node."""
         self._core = core
-        self._services = services
+        self._jobs = jobs
+        self._mesh = mesh
+        self._clock = clock
         self._executor = executor
         self._participant = participant
         self._dispatch = dispatch
@@ -57,7 +62,7 @@ class SecAggAggregatorHandler:
             return  # for an earlier cohort; the member will receive the current one
         if self._cohort_id != cohort.id:
             try:
-                self._update_bytes = self._services.secagg_jobs.vector_bytes(plan)
+                self._update_bytes = self._jobs.vector_bytes(plan)
             except ApplianceError:
                 return  # the base model is missing and is being fetched
             self._cohort_id = cohort.id
@@ -67,14 +72,14 @@ class SecAggAggregatorHandler:
                 f"sum: the masked update has {len(message.numbers)} bytes instead of {self._update_bytes}"
             )
         self._masked_updates.setdefault(peer, message.numbers)
-        self._services.mesh.send(peer, MaskedUpdateAck(cohort.id))
-        self._dispatch(self._core.aggregator.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._now()))
+        self._mesh.send(peer, MaskedUpdateAck(cohort.id))
+        self._dispatch(self._core.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
 
     def on_share_status(self, peer: NodeName, message: SharesStored | SharesMissing) -> None:
         """Handle a share holder's report on whether it has received its shares."""
         term_and_round = message.term, message.round
         self._dispatch(
-            self._core.aggregator.on_collector_event(ShareStatus(peer, message), self._now(), for_round=term_and_round)
+            self._core.on_collector_event(ShareStatus(peer, message), self._clock(), for_round=term_and_round)
         )
 
     def handles_round(self, round_: Round) -> bool:
@@ -85,19 +90,18 @@ class SecAggAggregatorHandler:
     def sum_updates(self, action: actions.Aggregate) -> None:
         """Sum the masked updates, once all have arrived."""
         updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
-        aggregator = self._core.aggregator
 
         def on_done(digest: Digest) -> None:
-            self._dispatch(self._core.on_model_stored(digest, self._now()))
-            self._dispatch(aggregator.on_aggregated(action.term, action.round, AggregationResult(digest), self._now()))
+            self._dispatch(self._core.on_model_stored(digest, self._clock()))
+            self._dispatch(
+                self._core.on_aggregated(action.term, action.round, AggregationResult(digest), self._clock())
+            )
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
-            self._dispatch(aggregator.on_aggregation_failed(action.term, action.round, str(error), self._now()))
+            self._dispatch(self._core.on_aggregation_failed(action.term, action.round, str(error), self._clock()))
 
-        self._executor.run_on_aggregator(
-            functools.partial(self._services.secagg_jobs.sum_masked, updates), on_done, on_error
-        )
+        self._executor.run_on_aggregator(functools.partial(self._jobs.sum_masked, updates), on_done, on_error)
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Handle a share holder's shares for the committed masked sum."""
@@ -137,12 +141,12 @@ class SecAggAggregatorHandler:
         for holder, secret in secrets.items():
             if holder != self._core.node:
                 content = seal_under_key(b"".join(self._seeds), secret, term=self._core.term, round=masked_sum.round)
-                self._services.mesh.send(holder, SelfMaskSeeds(masked_sum.roster, content))
+                self._mesh.send(holder, SelfMaskSeeds(masked_sum.roster, content))
 
     def advance(self) -> None:
         """Report the result of unmasking to the aggregator, if it is waiting for one."""
-        aggregator, masked_sum = self._core.aggregator, self._core.studies.masked_sum
-        if aggregator.phase is not AggregatorPhase.UNMASKING or masked_sum is None:
+        masked_sum = self._core.studies.masked_sum
+        if self._core.aggregator.phase is not AggregatorPhase.UNMASKING or masked_sum is None:
             return
         if self._seeds and self._recovery is not None and self._recovery.masked_sum == masked_sum:
             self._participant.unmask(masked_sum, self._seeds)  # the masked sum may have arrived only after the seeds
@@ -150,10 +154,7 @@ class SecAggAggregatorHandler:
             return
         unmasked, term_and_round = self._participant.last_result[1], (self._core.term, masked_sum.round)
         if isinstance(unmasked, InvalidSumError):
-            self._dispatch(aggregator.on_invalid_sum(*term_and_round, str(unmasked), self._now()))
+            self._dispatch(self._core.on_invalid_sum(*term_and_round, str(unmasked), self._clock()))
         else:
             result = AggregationResult(unmasked.digest, unmasked.metrics, unmasked.samples)
-            self._dispatch(aggregator.on_aggregated(*term_and_round, result, self._now()))
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()
+            self._dispatch(self._core.on_aggregated(*term_and_round, result, self._clock()))

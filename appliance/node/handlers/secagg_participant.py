@@ -6,21 +6,23 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
+from appliance.common.clock import Clock
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.common.model_metadata import MaskedSum
+from appliance.common.random import RandomBytes
 from appliance.crypto.envelope.header import parse_header
 from appliance.crypto.envelope.keys import round_key_id
 from appliance.crypto.envelope.seal import open_under_key
 from appliance.crypto.shamir import SECRET_BYTES
-from appliance.exchange.secagg.jobs import InvalidSumError, UnmaskedSum
+from appliance.exchange.secagg.jobs import InvalidSumError, SecAggJobs, UnmaskedSum
 from appliance.exchange.secagg.masking import COMMITMENT_BYTES, MaskAgreement, seed_commitment
 from appliance.exchange.secagg.participant import MaskedUpdateAccepted
-from appliance.exchange.secagg.share_store import CohortSecrets
+from appliance.exchange.secagg.share_store import CohortSecrets, ShareStore
 from appliance.node.core import NodeCore
 from appliance.node.executor import Executor
 from appliance.node.handlers.base import Dispatch
-from appliance.node.services import Services
+from appliance.node.interfaces import Mesh
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
@@ -50,17 +52,24 @@ class SecAggParticipantHandler:
     def __init__(
         self,
         core: NodeCore,
-        services: Services,
         executor: Executor,
         *,
+        jobs: SecAggJobs,
+        share_store: ShareStore,
+        mesh: Mesh,
+        random: RandomBytes,
+        clock: Clock,
         dispatch: Dispatch,
         on_unmasked: Callable[[], None],
     ) -> None:
         """``on_unmasked``: called after a sum is unmasked, so that the leader need not wait for its next tick."""
         self._on_unmasked = on_unmasked
         self._core = core
-        self._services = services
-        self._jobs = services.secagg_jobs
+        self._jobs = jobs
+        self._share_store = share_store
+        self._mesh = mesh
+        self._random = random
+        self._clock = clock
         self._executor = executor
         self._dispatch = dispatch
         self._agreement: MaskAgreement | None = None
@@ -101,7 +110,7 @@ class SecAggParticipantHandler:
         state = self._core.studies.by_name[cohort.study]
         max_faulty = self._core.aggregator.membership.byzantine
         threshold = state.study.privacy.threshold(len(cohort.voters), max_faulty)
-        self._agreement = MaskAgreement(self._core.node, cohort, threshold, self._services.random)
+        self._agreement = MaskAgreement(self._core.node, cohort, threshold, self._random)
         self._masked_update, self._persist_started = None, False
         for backoff in (self._share_backoff, self._submit_backoff):
             backoff.reset()
@@ -123,7 +132,7 @@ class SecAggParticipantHandler:
             if peer not in agreement.cohort.holders:
                 raise RemoteError("sum: the sender is not a share holder of this cohort")
             if (reply := agreement.handle_keys(peer, message)) is not None:
-                self._services.mesh.send(peer, reply)
+                self._mesh.send(peer, reply)
         elif isinstance(message, SeedShare):
             self._on_share(agreement, peer, message)
         elif peer == self._core.leader:
@@ -131,7 +140,7 @@ class SecAggParticipantHandler:
             announcement = self._core.participant.key_announcement
             if announcement is not None:
                 event = MaskedUpdateAccepted(agreement.cohort.round, announcement.key_id)
-                self._dispatch(self._core.participant.on_submitter_event(event, self._now()))
+                self._dispatch(self._core.on_submitter_event(event, self._clock()))
         self.advance()
 
     def _on_share(self, agreement: MaskAgreement, peer: NodeName, share: SeedShare) -> None:
@@ -143,7 +152,7 @@ class SecAggParticipantHandler:
 
     def advance(self) -> None:
         """Take the next protocol step, or retry one that is due. Also called on every tick."""
-        now = self._now()
+        now = self._clock()
         if (masked_sum := self._core.studies.masked_sum) is not None:
             self._agreement = self._masked_update = None
             self._send_unmask_shares(masked_sum, now)
@@ -163,19 +172,19 @@ class SecAggParticipantHandler:
         elif self._submit_backoff.is_due(now):
             self._submit_backoff.record_attempt(now)
             if self._masked_update is not None:
-                self._services.mesh.send(cohort.leader, self._masked_update)
+                self._mesh.send(cohort.leader, self._masked_update)
             elif not agreement.seed:
-                self._services.mesh.send(cohort.leader, SharesStored(cohort.term, cohort.round, agreement.cohort_id))
+                self._mesh.send(cohort.leader, SharesStored(cohort.term, cohort.round, agreement.cohort_id))
 
     def _request_shares(self, agreement: MaskAgreement) -> None:
         for member in agreement.missing:
-            self._services.mesh.send(member, agreement.advertisement)
+            self._mesh.send(member, agreement.advertisement)
         if self._share_backoff.attempts > MAX_UNANSWERED_REQUESTS and agreement.missing:
             self._report_missing_shares(agreement, agreement.missing)
 
     def _report_missing_shares(self, agreement: MaskAgreement, missing: tuple[NodeName, ...]) -> None:
         cohort = agreement.cohort
-        self._services.mesh.send(cohort.leader, SharesMissing(cohort.term, cohort.round, agreement.cohort_id, missing))
+        self._mesh.send(cohort.leader, SharesMissing(cohort.term, cohort.round, agreement.cohort_id, missing))
 
     def _persist_secrets(self, agreement: MaskAgreement) -> None:
         """Persist the seed and shares needed for unmasking, before sending anything that could enter the sum."""
@@ -201,15 +210,13 @@ class SecAggParticipantHandler:
             else:
                 self._start_submitting()
 
-        self._executor.run_in_pool(functools.partial(self._services.share_store.save, secrets), on_persisted)
+        self._executor.run_in_pool(functools.partial(self._share_store.save, secrets), on_persisted)
 
     def _on_masked(self, agreement: MaskAgreement, masked_values: memoryview | Absent) -> None:
         update = self._core.participant.pending_update
         if isinstance(masked_values, Absent):
             if update is not None:
-                self._dispatch(
-                    self._core.participant.on_update_lost(update.update_id, masked_values.reason, self._now())
-                )
+                self._dispatch(self._core.on_update_lost(update.update_id, masked_values.reason, self._clock()))
         elif agreement is self._agreement:
             self._masked_update = MaskedUpdate(agreement.cohort_id, masked_values)
             self._start_submitting()
@@ -225,22 +232,20 @@ class SecAggParticipantHandler:
         announcement = self._core.participant.key_announcement
         if announcement is None or not self._unmask_backoff.try_attempt((masked_sum.roster, announcement.key_id), now):
             return
-        secret = self._services.random(SECRET_BYTES)
+        secret = self._random(SECRET_BYTES)
         self._reply_secrets[round_key_id(secret)] = secret
         if len(self._reply_secrets) > MAX_REPLY_SECRETS:
             self._reply_secrets.popitem(last=False)
 
         def seal() -> EnvelopeMessage:
-            secrets = self._services.share_store.release_for_unmasking(
-                masked_sum.round, masked_sum.roster, masked_sum.base
-            )
+            secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
             # A node without shares still needs the seeds, because it signs only a model that it has computed.
             secrets = secrets or CohortSecrets(masked_sum.roster, masked_sum.round, b"", ())
             return self._jobs.seal_unmask_shares(secrets, secret, announcement)
 
         def on_sealed(envelope: EnvelopeMessage) -> None:
             if self._core.leader is not None:
-                self._services.mesh.send(self._core.leader, envelope)
+                self._mesh.send(self._core.leader, envelope)
 
         self._executor.run_in_pool(seal, on_sealed)
 
@@ -269,9 +274,7 @@ class SecAggParticipantHandler:
         self._unmasking_id = masked_sum.roster
 
         def verify_and_unmask() -> UnmaskedSum:
-            secrets = self._services.share_store.release_for_unmasking(
-                masked_sum.round, masked_sum.roster, masked_sum.base
-            )
+            secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
             if secrets is None and self._core.node in masked_sum.holders:
                 self._unverified_id = masked_sum.roster
             for seed, share in zip(seeds, () if secrets is None else secrets.shares, strict=False):
@@ -282,8 +285,8 @@ class SecAggParticipantHandler:
         def on_done(result: UnmaskedSum) -> None:
             self._unmasking_id = b""
             self.last_result = masked_sum, result
-            self._dispatch(self._core.participant.on_sum_unmasked(result.digest, self._now()))
-            self._dispatch(self._core.on_model_stored(result.digest, self._now()))
+            self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
+            self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
             self._on_unmasked()
 
         def on_error(error: Exception) -> None:
@@ -323,6 +326,3 @@ class SecAggParticipantHandler:
     def _plan_for(self, study: str) -> RoundPlan | None:
         state = self._core.studies.by_name.get(study)
         return None if state is None else self._core.studies.build_plan(state)
-
-    def _now(self) -> Monotonic:
-        return self._services.clock()

@@ -306,9 +306,9 @@ def _local_evaluation_view(lineage: Lineage, evaluation: LocalEvaluation | None)
     if evaluation.gain is not None and evaluation.gain.model in versions:
         return LocalEvaluationView(versions[evaluation.gain.model], evaluation.gain.together, evaluation.gain)
     version = versions.get(evaluation.model)
-    return (
-        None if version is None else LocalEvaluationView(version, evaluation.metrics)
-    )  # None: from a deleted study of this name
+    if version is None:
+        return None  # the evaluation is from a deleted study of the same name
+    return LocalEvaluationView(version, evaluation.metrics)
 
 
 def _site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:

@@ -36,12 +36,18 @@ class Harness:
             send=self._send,
             broadcast=self.broadcasts.append,
         )
-        services = SimpleNamespace(mesh=mesh, consensus=SimpleNamespace(live_peers=lambda: self.live))
+        consensus = SimpleNamespace(live_peers=lambda: self.live)
         executor = SimpleNamespace(spawn=lambda work: self.tasks.append(asyncio.ensure_future(work)))
         participant = SimpleNamespace(key_announcement=SimpleNamespace(key_id=KEY))
         study = Study("digits", delivery=Delivery(mode=cast(Any, mode)))
         self.core = SimpleNamespace(node=node, leader=leader, participant=participant, current_study=study)
-        self.sender = EnvelopeSender(cast(Any, self.core), cast(Any, services), cast(Any, executor), random.Random(5))
+        self.sender = EnvelopeSender(
+            cast(Any, self.core),
+            cast(Any, executor),
+            random.Random(5),
+            mesh=cast(Any, mesh),
+            consensus=cast(Any, consensus),
+        )
 
     def _send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
         self.sent.append((peer, message))

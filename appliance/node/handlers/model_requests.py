@@ -1,0 +1,67 @@
+"""Requests for models that this node lacks. The replies arrive at ``ParticipantHandler.on_reply``."""
+
+import functools
+import logging
+
+from appliance.common.ids import Digest, NodeName, short_digest
+from appliance.common.random import RandomBytes
+from appliance.exchange.participant_jobs import ParticipantJobs
+from appliance.node.core import NodeCore
+from appliance.node.executor import Executor
+from appliance.node.handlers.sealed import EnvelopeSender
+from appliance.node.interfaces import ConsensusEngine, Mesh
+from appliance.protocol.messages import EnvelopeMessage
+
+log = logging.getLogger(__name__)
+
+
+class ModelRequester:
+    """Sends model requests for the participant and the aggregator. The core retries. Runs on the event loop."""
+
+    def __init__(
+        self,
+        core: NodeCore,
+        executor: Executor,
+        sender: EnvelopeSender,
+        *,
+        jobs: ParticipantJobs,
+        mesh: Mesh,
+        consensus: ConsensusEngine,
+        random: RandomBytes,
+    ) -> None:
+        self._core = core
+        self._jobs = jobs
+        self._mesh = mesh
+        self._consensus = consensus
+        self._random = random
+        self._executor = executor
+        self._sender = sender
+
+    def request(self, digest: Digest) -> None:
+        """Request a model from the leader, encrypted to its key; from a live peer if it has announced no key."""
+        announcement = self._core.participant.key_announcement
+        if announcement is not None:
+            log.debug("requesting model %s from the leader", short_digest(digest))
+            request = functools.partial(self._jobs.seal_model_request, digest, announcement)
+            self._executor.run_in_pool(request, self._on_request_sealed, self._on_seal_failed)
+        elif live := sorted(self._consensus.live_peers() & frozenset(self._mesh.peers)):
+            # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
+            # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
+            self._send_direct_request(digest, live[self._random(1)[0] % len(live)])
+
+    def request_from_peer(self, digest: Digest, peer: NodeName) -> None:
+        """On the leader: request a committed model from a member."""
+        log.debug("asking %s for the committed model %s", peer, short_digest(digest), extra={"peer": peer})
+        self._send_direct_request(digest, peer)
+
+    def _send_direct_request(self, digest: Digest, peer: NodeName) -> None:
+        request = functools.partial(self._jobs.build_direct_model_request, digest)
+        self._executor.run_in_pool(request, functools.partial(self._mesh.send, peer))
+
+    def _on_request_sealed(self, sealed: EnvelopeMessage) -> None:
+        self._executor.clear_fault("envelopes")
+        self._sender.send_request(sealed)
+
+    def _on_seal_failed(self, error: Exception) -> None:
+        """Report a fault: the leader may use a key type that this node does not allow."""
+        self._executor.report_fault("envelopes", error)
