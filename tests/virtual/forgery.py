@@ -4,6 +4,9 @@ import msgspec
 from msgspec import inspect
 from msgspec.structs import replace
 
+from appliance.common.errors import RemoteError
+from appliance.raft.membership import Membership, check_membership
+
 
 def change_field(value, name, random, strings):
     """Return a struct that differs in one field and can still be decoded; None if no such value was found.
@@ -16,7 +19,9 @@ def change_field(value, name, random, strings):
         changed = replace(value, **{name: _draw(field.type, getattr(value, name), random, strings)})
         try:
             changed = msgspec.msgpack.decode(msgspec.msgpack.encode(changed), type=type(value))
-        except msgspec.ValidationError:
+            if isinstance(changed, Membership):
+                check_membership(changed)  # the leader's own log runs this check when it decodes the entry
+        except (msgspec.ValidationError, RemoteError):
             continue
         if changed != value:
             return changed
