@@ -1,7 +1,7 @@
-"""A node that lies, for the test of what the others make of it.
+"""A Byzantine node, for testing how correct nodes respond to it.
 
-As ``p2pfl-node``; the file ``lie.txt`` beside its configuration names the lie that it tells now (``LIES``). The file
-``told.txt`` gets a line whenever it has told one.
+Runs like ``p2pfl-node``. The file ``attack.txt`` next to its configuration selects the current attack (``ATTACKS``).
+Each time the node has carried out an attack, it appends a line to ``performed.txt``.
 """
 
 import contextlib
@@ -31,26 +31,26 @@ from appliance.rounds.actions import CommonAggregatorAction
 from appliance.systemd.notify import Notifier
 from tests.unit.consensus.loopback import claims_to_lead
 
-LIE, TOLD = "lie.txt", "told.txt"
+LIE, TOLD = "attack.txt", "performed.txt"
 
-CLAIMS = "claims to lead the last term"
-UNREADABLE = "proposes what nobody can read"
-TWO_HISTORIES = "tells one of the others another history"
-IDLE = "leads and does nothing"
-FOR_OTHERS = "removes a member alone, and asks in another one's name"
+CLAIMS = "claims leadership of the highest term"
+UNREADABLE = "proposes an undecodable entry"
+TWO_HISTORIES = "sends one follower a conflicting log"
+IDLE = "runs no rounds as the leader"
+FOR_OTHERS = "removes a member unilaterally and forges its request"
 LIES = (CLAIMS, UNREADABLE, TWO_HISTORIES, IDLE, FOR_OTHERS)
 
 _tick, _send, _perform = RunningNode._tick, ConsensusDriver._send, AggregatorHandler.execute
 
 
 class Liar:
-    """What this node lies about now."""
+    """Replacements for the node's methods that carry out the selected attack."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._lied_in: Term = 0
         self._other: Entry | None = None
-        """What one of the others is told in the place of an entry."""
+        """The conflicting entry that one follower receives instead of the real one."""
         self.lie = ""
 
     def _told(self) -> None:
@@ -58,7 +58,7 @@ class Liar:
             file.write(f"{self.lie}\n")
 
     def tick(self, node: RunningNode, notifier: Notifier) -> None:
-        """Tell what takes no more than a message or a proposal."""
+        """Carry out the attacks that need only a message or a proposal."""
         _tick(node, notifier)
         with contextlib.suppress(FileNotFoundError):
             self.lie = (self._folder / LIE).read_text()
@@ -77,14 +77,14 @@ class Liar:
             node._dispatcher._executor.spawn(work)
 
     async def _propose_unreadable(self, consensus: ConsensusDriver) -> None:
-        if await consensus.propose(b"nobody can read this"):
+        if await consensus.propose(b"not a valid entry"):
             self._told()
 
     async def _speak_for(self, node: RunningNode, consensus: ConsensusDriver) -> None:
         victim = max(consensus.status().membership.voters.keys() - {node._core.node})
         study = node._core.studies.latest
         assert study is not None
-        with contextlib.suppress(OperatorError):  # it leads no more, and tries again when it does
+        with contextlib.suppress(OperatorError):  # it lost leadership, and retries in its next term as leader
             await node._dispatcher.requests.submit(RemoveMember(victim))
             await consensus.remove_member(victim)
             demand = SiteRequest(bytes(16), victim, 1000, SetStudyState(study, "stop"))
@@ -93,14 +93,14 @@ class Liar:
                 self._told()
 
     def perform(self, leading: AggregatorHandler, action: CommonAggregatorAction) -> None:
-        """Lead no round."""
+        """Drop the aggregator's actions during the ``IDLE`` attack."""
         if self.lie == IDLE:
             self._told()
         else:
             _perform(leading, action)
 
     def send(self, driver: ConsensusDriver, messages: Iterable[tuple[NodeName, RaftMessage]]) -> None:
-        """Tell one of the others another history, and only one that an entry is committed; then fall silent."""
+        """Send one follower a conflicting entry, and the commit certificate to only one other; then stop sending."""
         raft = driver._raft
         if self.lie != TWO_HISTORIES or raft.role is not Role.LEADER:
             self._other = None
@@ -127,7 +127,7 @@ class Liar:
 
 
 def _another(term: Term, entry: Entry) -> Entry | None:
-    """Return an entry as valid as this one, if it holds a model of this term."""
+    """Return a different but equally valid entry, if ``entry`` holds a global model of this term."""
     with contextlib.suppress(RemoteError):
         found = decode_entry_payload(entry.data) if (entry.kind, entry.term) == ("data", term) else None
         if isinstance(found, GlobalModel):
@@ -136,7 +136,7 @@ def _another(term: Term, entry: Entry) -> Entry | None:
 
 
 def _retold(raft: Raft, message: AppendEntries, other: Entry) -> AppendEntries:
-    """Return the same about a log in which another entry stands."""
+    """Rewrite the message for a log that contains the conflicting entry."""
     entries = tuple(other if entry.index == other.index else entry for entry in message.entries)
     return msgspec.structs.replace(message, previous=_mark(raft, message.previous, other), entries=entries)
 
@@ -154,7 +154,7 @@ def _commits(message: RaftMessage, index: Index) -> bool:
 
 
 def _function(method: Callable[..., None]) -> Callable[..., None]:
-    """Return what can take a method's place in a class: it gets the object too."""
+    """Wrap a bound method in a function, so that it also receives the instance when patched into a class."""
 
     def call(*arguments: object) -> None:
         method(*arguments)

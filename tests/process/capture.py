@@ -1,4 +1,4 @@
-"""What a loopback interface carries, in full, between given ports."""
+"""Full packet capture on the loopback interface, for given ports."""
 
 import socket
 import struct
@@ -18,20 +18,20 @@ Flow = tuple[int, int, int]
 
 
 class Capture:
-    """Listens from its entry to its exit; a context manager. Needs the right to open raw sockets (CAP_NET_RAW).
+    """A context manager that captures packets while it is active. Needs CAP_NET_RAW.
 
     Attributes:
-        flows: the payload of all packets of a flow, one after another, as they came.
+        flows: the concatenated payloads of each flow, in order of arrival.
     """
 
     def __init__(self, ports: Container[int]) -> None:
-        """Raises PermissionError without that right."""
+        """Raises PermissionError without CAP_NET_RAW."""
         self.flows: dict[Flow, bytearray] = defaultdict(bytearray)
         self._ports = ports
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL_PROTOCOLS))
         try:
             self._socket.setsockopt(socket.SOL_SOCKET, getattr(socket, "SO_RCVBUFFORCE", 33), _BUFFER)
-        except PermissionError:  # a namespace's root is not this machine's: as much as anybody may have
+        except PermissionError:  # root of a user namespace gets only the unprivileged maximum
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
         self._socket.bind(("lo", 0))
         self._socket.settimeout(_POLL_S)
@@ -48,12 +48,12 @@ class Capture:
         self._socket.close()
 
     def lost(self) -> int:
-        """Return how many packets came too fast to be kept, since this was asked last."""
+        """Return the number of packets dropped since the last call."""
         _, lost = struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
         return int(lost)
 
     def bytes_of(self, protocol: int) -> bytes:
-        """Return all that went over TCP, or UDP; flows are kept apart by zeros, so that nothing spans two."""
+        """Return all TCP or UDP payloads. Zeros separate the flows, so that no match spans two."""
         return bytes(64).join(bytes(part) for flow, part in self.flows.items() if flow[0] == protocol)
 
     def _listen(self) -> None:

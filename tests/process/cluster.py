@@ -1,4 +1,4 @@
-"""Clusters of real node processes on loopback: made, started, harmed, watched and always ended by the test."""
+"""Test clusters of real node processes on loopback."""
 
 import contextlib
 import hashlib
@@ -33,7 +33,7 @@ TIME_LENGTH = len("2026-01-01 00:00:00,000")
 
 QUICK_ROUNDS = Rounds(interval_s=0.2, deadline_s=20.0)
 CALM = Consensus(heartbeat_interval_s=0.1, election_timeout_s=1.0)
-"""Elections that a loaded machine with two cores does not start by itself."""
+"""Timeouts long enough to avoid spurious elections on a loaded two-core machine."""
 QUICK_DELIVERY = Delivery(window_s=0.1)
 SMALL_KEYS = Envelopes(rsa_bits=2048, pool=4)
 
@@ -44,7 +44,7 @@ def cli(*arguments: str | Path) -> list[str]:
 
 
 class NodeProcess:
-    """One node: its folder, and the process that runs it, if one does."""
+    """A node's directory and, while it runs, its process."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -54,9 +54,9 @@ class NodeProcess:
         self.log_file = self.folder / "node.log"
         self.module = "appliance.cli.main"
         self.has_trainer = True
-        """It runs one of its own."""
+        """Whether the node starts its own trainer."""
         self.environment: Mapping[str, str] = {}
-        """What is set for its process alone."""
+        """Extra environment variables for this node's process."""
         self.process: subprocess.Popen[bytes] | None = None
         self._is_paused = False
         self._logger: threading.Thread | None = None
@@ -75,15 +75,15 @@ class NodeProcess:
         return self.process is not None and self.process.poll() is None
 
     def change(self, **sections: object) -> None:
-        """Write the configuration anew with other values."""
+        """Rewrite the configuration file with these sections replaced."""
         self.config = msgspec.structs.replace(self.config, **sections)
         self.file.write_text(template.render(self.config))
         assert load(self.file) == self.config
 
-    # --- its life ----------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     def start(self, environment: Mapping[str, str] | None = None) -> None:
-        """Start ``p2pfl-node run``; what it says goes to the end of the node's log."""
+        """Start ``p2pfl-node run``, appending its output to the node's log."""
         assert not self.is_running
         self._is_paused = False
         self._end_logging()
@@ -95,7 +95,7 @@ class NodeProcess:
             stderr=subprocess.STDOUT,
             env={**os.environ, **self.environment, **(environment or {})},
         )
-        # Through a pipe: a limit on the size of the node's files must not be one on its log.
+        # Log through a pipe, so that a file size limit on the node does not apply to its log.
         self._logger = threading.Thread(target=self._keep_log, args=(cast(BinaryIO, self.process.stdout),), daemon=True)
         self._logger.start()
 
@@ -105,7 +105,7 @@ class NodeProcess:
                 log.write(part)
 
     def _end_logging(self) -> None:
-        """Wait until all that an ended process said is in its log."""
+        """Wait until all output of an exited process is in the log."""
         if self._logger is not None:
             self._logger.join(10)
 
@@ -115,28 +115,28 @@ class NodeProcess:
             self._is_paused = number == signal.SIGSTOP or (self._is_paused and number != signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self.signal(signal.SIGKILL)
         if self.process is not None:
             self.process.wait()
         self._end_logging()
 
     def wait_exit(self, within_s: float = EXIT_WITHIN_S) -> int:
-        """Return the exit status, which must come in time."""
+        """Wait for the process to exit, and return its exit status."""
         assert self.process is not None
         status = self.process.wait(within_s)
         self._end_logging()
         return status
 
     def stop(self) -> int:
-        """SIGTERM; return the exit status."""
+        """Send SIGTERM and return the exit status."""
         self.signal(signal.SIGTERM)
         return self.wait_exit()
 
-    # --- what it tells -----------------------------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------------------------------
 
     def status(self) -> Status | None:
-        """Return the status; None while nothing answers."""
+        """Return the status, or None if the node does not respond."""
         if self._is_paused:
             return None
         with contextlib.suppress(OperatorError):
@@ -144,7 +144,7 @@ class NodeProcess:
         return None
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
-        """Return a study's lineage, or that of the one that trained last; empty while nothing answers."""
+        """Return a study's lineage (default: the most recently trained), or [] if the node does not respond."""
         if self._is_paused:
             return []
         with contextlib.suppress(OperatorError):
@@ -152,17 +152,17 @@ class NodeProcess:
         return []
 
     def log(self) -> str:
-        """Return all that it ever logged."""
+        """Return the node's log, across restarts."""
         return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
 
 
 def digest(content: bytes) -> str:
-    """Return the digest of model bytes, computed here and not by the product."""
+    """Return a model's digest, computed independently of the product."""
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
 class Cluster:
-    """Nodes of one cluster, and one trainer for all of them: each would import PyTorch. Whoever makes one closes it."""
+    """The nodes of one cluster. They share one trainer, to import PyTorch only once. The caller must close it."""
 
     def __init__(self, folder: Path, plan: ClusterPlan) -> None:
         self.folder = folder
@@ -180,15 +180,15 @@ class Cluster:
         return [node for node in self.nodes.values() if node.is_running]
 
     def start(self, *names: NodeName) -> None:
-        """Start these nodes, or all, and wait until each answers."""
+        """Start these nodes (default: all), and wait until each responds."""
         chosen = [self.nodes[name] for name in names] or list(self.nodes.values())
         self._start_trainer()
         for node in chosen:
             node.has_trainer = False
             node.start()
         for node in chosen:
-            until(lambda node=node: node.status() or not node.is_running, f"{node.name} answers", within_s=UP_WITHIN_S)  # type: ignore[misc]
-            assert node.is_running, f"{node.name} ended: {node.log()}"
+            until(lambda node=node: node.status() or not node.is_running, f"{node.name} responds", within_s=UP_WITHIN_S)  # type: ignore[misc]
+            assert node.is_running, f"{node.name} exited: {node.log()}"
 
     def _start_trainer(self) -> None:
         if self._trainer is None:
@@ -202,7 +202,7 @@ class Cluster:
         return self.folder / "trainer.log"
 
     def close(self) -> None:
-        """Kill what still runs."""
+        """Kill all remaining processes."""
         if self._trainer is not None:
             self._trainer.terminate()
             self._trainer.wait()
@@ -213,7 +213,7 @@ class Cluster:
     # --- conditions --------------------------------------------------------------------------------------------------
 
     def leader(self, among: Iterable[NodeProcess] | None = None) -> NodeProcess | None:
-        """Return the node that leads, once it says so itself and all others of these agree; else None."""
+        """Return the running leader if all these nodes agree on it and on the term, otherwise None."""
         statuses = [node.status() for node in (self.running if among is None else among)]
         named = {status.leader if status else None for status in statuses}
         terms = {status.term if status else None for status in statuses}
@@ -223,19 +223,19 @@ class Cluster:
     def wait_leader(
         self, among: Iterable[NodeProcess] | None = None, *, other_than: NodeProcess | None = None
     ) -> NodeProcess:
-        """Wait until these nodes agree on a leader, another than the given one."""
+        """Wait until these nodes agree on a leader that is not ``other_than``."""
         nodes = None if among is None else list(among)
 
         def found() -> NodeProcess | None:
             leader = self.leader(nodes)
             return leader if leader is not other_than else None
 
-        leader = until(found, "one leader for all", within_s=UP_WITHIN_S)
+        leader = until(found, "all nodes agree on a leader", within_s=UP_WITHIN_S)
         assert leader is not None
         return leader
 
     def wait_version(self, version: int, among: Iterable[NodeProcess] | None = None) -> None:
-        """Wait until each of these nodes knows a global model of this version; lineages are checked all along."""
+        """Wait until each of these nodes has this model version, checking the lineages on every poll."""
         nodes = self.running if among is None else list(among)
 
         def reached() -> bool:
@@ -254,10 +254,10 @@ class Cluster:
         return max((len(node.lineage()) for node in nodes), default=0) - 1
 
     def check_lineages(self) -> None:
-        """Invariant 2: no lineage of a process ever goes back, and no two nodes' ever differ where both have one."""
+        """Check invariant 2: no process's lineage shrinks, and of any two lineages one is a prefix of the other."""
         for node in self.running:
             lineage = [model.digest for model in node.lineage()]
-            if not lineage:  # it is just starting, or stopped: nothing answered
+            if not lineage:  # no response: the node is starting or paused
                 continue
             assert lineage[: len(self._longest)] == self._longest[: len(lineage)], f"{node.name}'s lineage forks"
             before = self._seen.get(node.pid, [])
@@ -267,15 +267,15 @@ class Cluster:
                 self._longest = lineage
 
     def check_rounds(self, lineage: list[LineageEntry]) -> None:
-        """Each round once, each on the model before it."""
+        """Check that each round occurs once and is based on the previous model."""
         assert [model.version for model in lineage] == list(range(len(lineage)))
         assert [model.round for model in lineage] == list(range(len(lineage)))
         assert [model.base for model in lineage] == [None, *(model.digest for model in lineage[:-1])]
 
     def logs(self, characters: int = 4000) -> Iterable[tuple[str, str]]:
-        """Return the last of each node's log."""
+        """Yield the tail of each log."""
         for node in self.nodes.values():
-            state = "running" if node.is_running else f"ended with {node.process.poll()}" if node.process else "not run"
+            state = "running" if node.is_running else f"exited: {node.process.poll()}" if node.process else "not run"
             yield f"{node.name} ({state})", node.log()[-characters:]
         if self._trainer is not None:
             yield "trainer", self.trainer_log.read_text(errors="replace")[-characters:]
@@ -288,7 +288,7 @@ def plan(
     consensus: Consensus = CALM,
     exchange: ExchangeName = "sealed",
 ) -> ClusterPlan:
-    """Return the plan of a small, quick cluster on free ports. ``init`` makes those that sum."""
+    """Return the plan of a small, fast cluster on free ports. Unlike ``init``, it defaults to the sealed exchange."""
     return ClusterPlan(
         nodes=nodes,
         base_port=free_ports(PORTS_PER_NODE * (nodes + 1)),

@@ -1,4 +1,4 @@
-"""Fixtures of the tests with real processes: clusters that are ended whatever happens, and logs when a test fails."""
+"""Fixtures for tests with real processes: clusters that are always shut down, and node logs on failure."""
 
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -16,7 +16,7 @@ _CLUSTERS = pytest.StashKey[list[Cluster]]()
 
 @pytest.fixture
 def make_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeCluster]:
-    """Make clusters that end with the test, however it ends."""
+    """A factory for clusters that are shut down after the test."""
     clusters: list[Cluster] = request.node.stash.setdefault(_CLUSTERS, [])
 
     def make(plan: ClusterPlan) -> Cluster:

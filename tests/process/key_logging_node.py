@@ -1,6 +1,6 @@
-"""A node that writes down the private keys that it makes, for the test that looks for them on the wire.
+"""A node that logs the private keys that it generates, for the test that searches for them on the wire.
 
-As ``p2pfl-node``; the file ``keys.txt`` beside its configuration gets a line in hex for each number of each RSA key.
+Runs like ``p2pfl-node``. It writes p, q and d of each RSA key, in hex, to ``keys.txt`` next to its configuration.
 """
 
 import sys

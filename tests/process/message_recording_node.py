@@ -1,6 +1,6 @@
-"""A node that records all that it sends to its peers, before any encryption.
+"""A node that records everything that it sends to its peers, before encryption.
 
-As ``p2pfl-node``. Beside its configuration it writes ``sent.messages``, ``sent.frames`` and ``sent.envelopes``.
+Runs like ``p2pfl-node``. It writes ``sent.messages``, ``sent.frames`` and ``sent.envelopes`` next to its configuration.
 """
 
 import sys

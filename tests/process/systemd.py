@@ -1,4 +1,4 @@
-"""Who listens in the place of systemd."""
+"""A fake systemd that receives sd_notify messages."""
 
 import socket
 from pathlib import Path
@@ -14,7 +14,7 @@ class Systemd:
         self._socket.bind(str(path))
 
     def listen(self) -> list[str]:
-        """Return all that was said so far."""
+        """Return all notifications received so far."""
         while True:
             try:
                 self.heard.extend(self._socket.recv(4096).decode().splitlines())

@@ -1,6 +1,6 @@
-"""Node processes at work: election, rounds, the outside contract, kill -9, and an orderly end.
+"""Real node processes: election, rounds, the API contract, SIGKILL and graceful shutdown.
 
-All else that whole nodes promise is tried on virtual time (``tests/virtual``).
+All other behaviour of full nodes is tested on virtual time (``tests/virtual``).
 """
 
 import json
@@ -32,7 +32,7 @@ LINEAGE_KEYS = {
 }
 
 
-def test_nodes_elect_commit_and_end_in_order(make_cluster: MakeCluster) -> None:
+def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()
     leader = cluster.wait_leader()
@@ -44,11 +44,11 @@ def test_nodes_elect_commit_and_end_in_order(make_cluster: MakeCluster) -> None:
     assert any(model.updates == 3 for model in lineage)
     _check_contract(leader)
 
-    # The leader first: another leads before it has gone, and the exit is clean and in time.
+    # Stop the leader first: it transfers leadership, then exits cleanly and in time.
     followers = [node for node in cluster.running if node is not leader]
     leader.signal(signal.SIGTERM)
     assert leader.wait_exit() == 0
-    assert "handing over leadership" in leader.log()
+    assert "stopping: transferring leadership" in leader.log()
     successor = cluster.wait_leader(followers, other_than=leader)
     elections = json.loads(successor.api.get("/v1/elections"))
     assert {"at", "term", "node", "from", "to"} <= elections[-1].keys()
@@ -61,7 +61,7 @@ def test_nodes_elect_commit_and_end_in_order(make_cluster: MakeCluster) -> None:
 
 
 def _sound_leader(cluster: Cluster) -> NodeProcess | None:
-    """Return the leader if all nodes see each other up and agree on it; None while they are still at it."""
+    """Return the leader once all nodes agree on it and see each other as up, otherwise None."""
     leader = cluster.leader()
     if leader is None:
         return None
@@ -88,7 +88,7 @@ def _sound_leader(cluster: Cluster) -> NodeProcess | None:
 
 
 def _check_model(node: NodeProcess) -> None:
-    """The bytes' hash is in the lineage."""
+    """Check that the digest of a downloaded model is in the lineage."""
     newest = max(model.version for model in node.api.lineage() if model.here)
     assert digest(node.api.model(node.api.lineage_entry(newest))) == node.lineage()[newest].digest
     assert digest(node.api.get("/v1/model")) in [model.digest for model in node.lineage()]
@@ -101,8 +101,8 @@ def _check_contract(node: NodeProcess) -> None:
     assert node.api.get("/healthz")
 
 
-def test_a_leader_is_paused_and_another_killed(make_cluster: MakeCluster) -> None:
-    """Neither loses or forks anything (invariants 1, 2, 6). A paused leader takes itself for the leader as it wakes."""
+def test_paused_or_killed_leader_loses_and_forks_nothing(make_cluster: MakeCluster) -> None:
+    """Invariants 1, 2 and 6. When a paused leader resumes, it still believes that it is the leader."""
     cluster = make_cluster(plan(3, rounds=Rounds(interval_s=0.0, deadline_s=20.0)))
     cluster.start()
     paused = cluster.wait_leader()
@@ -111,7 +111,7 @@ def test_a_leader_is_paused_and_another_killed(make_cluster: MakeCluster) -> Non
     paused.signal(signal.SIGSTOP)
     killed = cluster.wait_leader(others, other_than=paused)
     cluster.wait_version(cluster.newest_version(others) + 1, others)
-    term = until(killed.status, "the new leader answers").term
+    term = until(killed.status, "the new leader responds").term
     paused.signal(signal.SIGCONT)
     until(lambda: cluster.leader() is killed, "all follow the new leader, the one that was paused too")
     assert until(paused.status, "the one that was paused answers").term == term

@@ -1,4 +1,4 @@
-"""The daemon to those who run it: systemd's notifications, signals, and a processor that is left alone."""
+"""The node as a daemon: systemd notifications, signals and idle CPU usage."""
 
 import os
 import signal
@@ -14,13 +14,13 @@ from tests.process.waiting import pass_time, until
 WATCHDOG_S = 1.5
 
 
-def test_a_node_as_systemd_runs_it(make_cluster: MakeCluster, systemd: Systemd) -> None:
+def test_daemon_notifies_systemd_reloads_and_stops_on_signal(make_cluster: MakeCluster, systemd: Systemd) -> None:
     """sd_notify(3): READY once it serves, STATUS as it changes, WATCHDOG in time, STOPPING at the end."""
     cluster = make_cluster(plan(1, rounds=Rounds(interval_s=3600.0, deadline_s=20.0)))
     node = cluster["node0"]
     node.start({"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": str(int(WATCHDOG_S * 1e6))})
     until(lambda: "READY=1" in systemd.listen(), "READY=1", within_s=60)
-    assert node.status() is not None, "ready, and does not serve"
+    assert node.status() is not None, "READY was sent before the API was serving"
     assert systemd.heard[0] == "READY=1"
     until(lambda: systemd.listen() and cluster.newest_version() >= 1, "version 1", within_s=60)  # its socket holds few
     status = until(lambda: [line for line in systemd.listen() if line.startswith("STATUS=leader of term 1")], "STATUS")
@@ -39,7 +39,7 @@ def test_a_node_as_systemd_runs_it(make_cluster: MakeCluster, systemd: Systemd) 
 
 
 def _check_that_it_rests(node: NodeProcess) -> None:
-    """No thread spins: between rounds a node costs what its heartbeats and its tick cost."""
+    """Check that no thread busy-waits: between rounds, only heartbeats and ticks use the CPU."""
     until(lambda: (status := node.status()) and status.reply_keys_ready >= 4, "the key pool is full")
     watched_s = 3.0
     before = _ticks(node)
@@ -49,7 +49,7 @@ def _check_that_it_rests(node: NodeProcess) -> None:
 
 
 def _check_reload(node: NodeProcess) -> None:
-    """By command and by SIGHUP; a file that can't be used changes nothing."""
+    """Check reloading by command and by SIGHUP. An invalid file changes nothing."""
     node.change(trainer=Machine(hours=("Sat 00:00-24:00",)))
     command = cli("reload", "--config", node.file)
     answer = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
@@ -57,7 +57,7 @@ def _check_reload(node: NodeProcess) -> None:
     good = node.file.read_text()
     node.file.write_text(good.replace("[trainer]", "[trainer]\nthread = 1"))
     node.signal(signal.SIGHUP)
-    until(lambda: "the configuration in force stays" in node.log(), "SIGHUP is heeded, and the file refused")
+    until(lambda: "keeping the current configuration" in node.log(), "SIGHUP is handled and the file rejected")
     node.file.write_text(good)
 
 

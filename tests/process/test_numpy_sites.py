@@ -36,7 +36,7 @@ def cleanup() -> Iterator[ExitStack]:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
-def test_rounds_go_on_after_the_leader_is_killed(
+def test_numpy_sites_continue_after_leader_is_killed(
     make_cluster: MakeCluster, cleanup: ExitStack, exchange: ExchangeName
 ) -> None:
     cluster = make_cluster(

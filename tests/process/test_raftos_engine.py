@@ -13,7 +13,7 @@ from tests.process.cluster import Cluster, plan
 from tests.process.conftest import MakeCluster
 
 UPSTREAM = Path(__file__).parents[2] / ".venv" / "upstream"
-"""Where ``make test`` puts it: beside the dependencies, as it is none."""
+"""Where ``make test`` installs raftos, separately because it is not a dependency."""
 
 PATIENT = Consensus(engine="raftos", heartbeat_interval_s=0.2, election_timeout_s=3.0)
 """A second election before the first commit would leave upstream stuck for good (docs/internals/consensus.md)."""
@@ -34,7 +34,9 @@ def _uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
 @pytest.mark.skipif(
     not (UPSTREAM / "raftos").is_dir(), reason=f"raftos is not installed in {UPSTREAM}; make test does it"
 )
-def test_elects_and_commits_a_round(make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_raftos_engine_elects_leader_and_commits_round(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("PYTHONPATH", str(UPSTREAM))
     secret = tmp_path / "raftos.secret"
     secret.write_bytes(bytes(range(32)))

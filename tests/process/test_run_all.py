@@ -1,4 +1,4 @@
-"""``run --all``: a whole cluster in one terminal, and nothing is left of it after Ctrl-C."""
+"""``run --all`` runs a whole cluster in one terminal, and Ctrl-C stops all of it."""
 
 import signal
 import subprocess
@@ -14,7 +14,7 @@ from tests.process.cluster import cli, plan
 from tests.process.waiting import until
 
 
-def test_all_nodes_run_in_one_terminal_until_ctrl_c(tmp_path: Path) -> None:
+def test_run_all_runs_every_node_until_ctrl_c(tmp_path: Path) -> None:
     files = create_cluster(tmp_path / "c", plan(3, exchange="sum"))
     states = [load(file).state for file in files]
     with (tmp_path / "terminal").open("wb") as terminal:

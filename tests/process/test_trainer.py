@@ -1,4 +1,4 @@
-"""``p2pfl-node trainer``, a real process beside a node: whatever a task does costs a round, and is one sentence."""
+"""``p2pfl-node trainer`` as a real process: any task failure costs one round and yields a one-line error."""
 
 import contextlib
 import os
@@ -27,38 +27,39 @@ from tests.unit.site.server import Node
 
 HANGS_AFTER_S = 2
 IMPATIENT = (
-    f"import appliance.trainer.supervisor as s; s.HANGS_AFTER_S, s.LOOK_EVERY_S = {HANGS_AFTER_S}, 0.2; "
+    f"import appliance.trainer.supervisor as s; s.HANG_TIMEOUT_S, s.POLL_INTERVAL_S = {HANGS_AFTER_S}, 0.2; "
     "from appliance.cli.main import main; main()"
 )
 SENTENCES: Mapping[str, str] = {
     "raises": "IndexError: pop index out of range",
-    "exits": "the task ended its own process (sys.exit, 3)",
-    "ends": "the task ended its own process (exit code 7)",
-    "crashes": "the task's process ended by SIGSEGV",
-    "takes too much memory": "the kernel ended the task's process: it took too much memory; "
-    "give the trainer more (MemoryMax)",
-    "hangs": f"the task hangs: for {HANGS_AFTER_S} s it has not finished a mini-batch",
+    "exits": "the task exited its process (sys.exit, 3)",
+    "calls os._exit": "the task exited its process (exit code 7)",
+    "crashes": "the task process was killed by SIGSEGV",
+    "runs out of memory": "the kernel killed the task process: out of memory; give the trainer more (MemoryMax)",
+    "hangs": f"the task hangs: it has not finished a mini-batch for {HANGS_AFTER_S} s",
     "returns NaN": "training of round 7 diverged (a weight is not finite); "
     "lower training.learning_rate, which is 0.001",
-    "counts too many": "the task counts 1000 right answers in 80 samples: "
-    "Moody.right must return how many samples of a batch are right",
+    "counts too many": "the task reports 1000 correct predictions for 80 samples: "
+    "Faulty.right must return the number of correct predictions in a batch",
 }
 
 
 class Trainer:
-    """A trainer's process, the node beside it, and the file that tells the task what to do."""
+    """A trainer process, its fake node, and the task's control file."""
 
     def __init__(self, folder: Path, accept: Literal["ask", "all"] = "all") -> None:
-        self.mood = folder / "mood"
-        self.mood.write_text("")
+        self.control_file = folder / "fault"
+        self.control_file.write_text("")
         code = Path(__file__).with_name("tasks")
         [file] = create_cluster(folder / "cluster", ClusterPlan(nodes=1, code=code))
         self.config = load(file)
         self.config = msgspec.structs.replace(self.config, studies=StudiesSettings(accept, code))
         file.write_text(template.render(self.config))
         self.approvals = Approvals(file.parent, accept)
-        task = TaskSettings("moody:make", code=code_digest("moody:make", code), options={"mood": str(self.mood)})
-        self.study = Study("moody", task=task, training=Training(batch_size=40))
+        task = TaskSettings(
+            "faulty:make", code=code_digest("faulty:make", code), options={"control_file": str(self.control_file)}
+        )
+        self.study = Study("faulty", task=task, training=Training(batch_size=40))
         self.node = Node(self.config.state)
         self._command = [sys.executable, "-c", IMPATIENT, "trainer", "--config", str(file)]
         self._log = folder / "log"
@@ -82,22 +83,22 @@ class Trainer:
     def first_model(self) -> Digest:
         done = self.node.finished(self.node.assign(WorkOrder("first", 0, None, self.study)))
         assert done is not None
-        return self.node.models.put(self.node.updates.weights.require(done.digest, "the first model"))
+        return self.node.models.put(self.node.updates.weights.require(done.digest, "the initial model"))
 
     def lay(self, round_: int, base: Digest) -> Assignment:
-        """Ask for a round of the study."""
+        """Assign a training round."""
         return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3))
 
     def train(self, round_: int, base: Digest) -> WorkResult | None:
-        """Have the task train, and then judge what it has made."""
+        """Run a training round, and wait until the trained model is evaluated."""
         assignment = self.lay(round_, base)
         done = self.node.finished(assignment)
-        until(lambda: assignment.validation_metrics, "the trained model is judged")
+        until(lambda: assignment.validation_metrics, "the trained model is evaluated")
         return done
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Self]:
-        """Run it beside its node."""
+        """Run the trainer and its node."""
         with self.node:
             self.start()
             try:
@@ -114,30 +115,30 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
         yield trainer
 
 
-def test_whatever_a_task_does_costs_one_round_and_is_one_sentence(trainer: Trainer) -> None:
+def test_task_failure_costs_one_round_and_yields_one_line_error(trainer: Trainer) -> None:
     base = trainer.first_model()
     assert trainer.process is not None
-    for number, (mood, sentence) in enumerate(SENTENCES.items(), start=1):
-        trainer.mood.write_text(mood)
+    for number, (fault, sentence) in enumerate(SENTENCES.items(), start=1):
+        trainer.control_file.write_text(fault)
         with pytest.raises(OperatorError) as failed:
             trainer.train(number, base)
         assert str(failed.value) == sentence
-        assert trainer.train(number, base) is not None, f"after a task that {mood}"
-        assert trainer.process.poll() is None, "the trainer itself goes on"
+        assert trainer.train(number, base) is not None, f"after a task that {fault}"
+        assert trainer.process.poll() is None, "the trainer must keep running"
     assert trainer.node.standing().absence is None
 
 
-def test_what_a_task_leaves_behind_ends_with_it(trainer: Trainer) -> None:
+def test_task_subprocesses_are_killed_with_task(trainer: Trainer) -> None:
     base = trainer.first_model()
-    trainer.mood.write_text("forks")
+    trainer.control_file.write_text("forks")
     assert trainer.train(1, base) is not None
     [child] = trainer.children()
     group = _group(child)
     assert len(group) == 3
-    trainer.mood.write_text("raises")
+    trainer.control_file.write_text("raises")
     with pytest.raises(OperatorError):
         trainer.train(2, base)
-    until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in group), "all of them to end")
+    until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in group), "all processes exit")
 
 
 def _group(leader: int) -> list[int]:
@@ -152,7 +153,7 @@ def _group(leader: int) -> list[int]:
     return found
 
 
-def test_sigterm_saves_the_training_and_leaves_no_process(trainer: Trainer) -> None:
+def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> None:
     base = trainer.first_model()
     trainer.study = msgspec.structs.replace(trainer.study, training=Training(batch_size=1, epochs=1_000_000))
     assignment = trainer.lay(1, base)
@@ -165,23 +166,23 @@ def test_sigterm_saves_the_training_and_leaves_no_process(trainer: Trainer) -> N
     assert (trainer.config.state / "trainer" / "checkpoint" / "checkpoint").exists()
     share = assignment.fraction_done
     trainer.start()
-    until(lambda: "goes on from its checkpoint" in trainer.said, "it goes on")
-    until(lambda: assignment.fraction_done > share, "it gets further")
+    until(lambda: "from its checkpoint" in trainer.said, "training resumes")
+    until(lambda: assignment.fraction_done > share, "training makes progress")
 
 
-def test_the_task_ends_with_a_trainer_that_is_killed(trainer: Trainer) -> None:
+def test_task_process_exits_when_trainer_is_killed(trainer: Trainer) -> None:
     trainer.first_model()
     [child] = trainer.children()
     assert trainer.process is not None
     trainer.process.kill()
     trainer.process.wait()
-    until(lambda: not Path(f"/proc/{child}").exists(), "the kernel ends it too")
+    until(lambda: not Path(f"/proc/{child}").exists(), "the kernel kills the task process")
 
 
-def test_without_an_approval_no_study_gets_at_the_data_whatever_the_node_says(tmp_path: Path) -> None:
-    """Invariant 16: a hacked node asks, and this site's operator was never asked."""
+def test_trainer_rejects_unapproved_study_from_node(tmp_path: Path) -> None:
+    """Invariant 16: a compromised node assigns work that the site's operator never approved."""
     with Trainer(tmp_path, "ask").running() as trainer:
-        with pytest.raises(OperatorError, match="this site has not approved the study moody; look at it"):
+        with pytest.raises(OperatorError, match="has not approved the study faulty;"):
             trainer.first_model()
         trainer.approvals.add(trainer.study, "somebody")
         base = trainer.first_model()
@@ -192,8 +193,8 @@ def test_without_an_approval_no_study_gets_at_the_data_whatever_the_node_says(tm
         assert "round 2" not in trainer.said
 
 
-def test_each_study_has_a_process_of_its_own(trainer: Trainer) -> None:
-    """So none reads what another has left in memory."""
+def test_each_study_runs_in_separate_process(trainer: Trainer) -> None:
+    """So that no study can read what another left in memory."""
     base = trainer.first_model()
     [first] = trainer.children()
     assert trainer.train(1, base) is not None
@@ -204,13 +205,13 @@ def test_each_study_has_a_process_of_its_own(trainer: Trainer) -> None:
     assert second != first
 
 
-def test_the_first_process_has_one_thread_so_that_it_may_fork(trainer: Trainer) -> None:
+def test_supervisor_is_single_threaded_so_that_fork_is_safe(trainer: Trainer) -> None:
     trainer.first_model()
     assert trainer.process is not None
     assert len(os.listdir(f"/proc/{trainer.process.pid}/task")) == 1
 
 
-def test_a_hundred_forked_trainings_with_two_threads_each_all_finish() -> None:
+def test_hundred_forked_two_thread_trainings_all_finish() -> None:
     """PyTorch's threads don't survive a fork: so the parent must never have used any."""
     program = """
 import os, torch
@@ -227,7 +228,7 @@ for number in range(100):
     assert os.waitpid(child, 0)[1] == 0
 print("all")
 """
-    # Threads that wait by spinning take minutes for this on a busy machine.
+    # Spin-waiting threads would take minutes on a busy machine.
     environment = {**os.environ, "OMP_WAIT_POLICY": "passive"}
     command = [sys.executable, "-c", program]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False, env=environment)

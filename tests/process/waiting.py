@@ -1,4 +1,4 @@
-"""The one way in which these tests wait: for a condition, with a bound, and with words for what did not come."""
+"""Polling with a timeout and a descriptive failure message: the only way in which these tests wait."""
 
 import time
 from collections.abc import Callable
@@ -10,7 +10,7 @@ POLL_S = 0.05
 
 
 def until(condition: Callable[[], T | None], what: str, *, within_s: float = 30.0, every_s: float = POLL_S) -> T:
-    """Return the condition's first true value; fails, saying ``what``, after ``within_s`` seconds."""
+    """Return the condition's first truthy value. Fail with the description after ``within_s`` seconds."""
     end = time.monotonic() + within_s
     while True:
         value = condition()
@@ -22,6 +22,6 @@ def until(condition: Callable[[], T | None], what: str, *, within_s: float = 30.
 
 
 def pass_time(seconds: float) -> None:
-    """Let a chosen time pass before a fault, where the fault's moment is what a test varies."""
+    """Sleep for a fixed time, for tests that vary the timing of a fault or measure over an interval."""
     end = time.monotonic() + seconds
     until(lambda: time.monotonic() >= end, "time to pass", within_s=seconds + 60, every_s=0.002)

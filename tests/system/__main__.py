@@ -1,7 +1,7 @@
-"""``make test-system``: checks that this machine can do it, then runs the tests where they leave nothing behind.
+"""``make test-system``: checks the host's prerequisites, then runs the system tests in isolation.
 
-That is in network, mount and process namespaces of their own: with the last process of the run, the kernel takes its
-bridge, its mounts and its guests away, however the run ended. Only cgroups are left, and removed here.
+The tests run in their own network, mount and PID namespaces. When the last process exits, for any reason, the kernel
+removes the bridge, the mounts and the guests. Only the cgroups remain, and this module removes them.
 """
 
 import argparse
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 TOOLS = ("systemd-nspawn", "mmdebstrap", "rpmbuild", "createrepo_c", "gpg", "nft", "ip", "unshare", "checkmodule")
 PACKAGES = Path(__file__).with_name("packages.txt")
 CANNOT = 77
-"""What test suites of the GNU kind exit with when they did not run."""
+"""The exit status for a skipped test suite, by GNU convention."""
 NAMESPACES = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 TRIAL = """\
 rm -rf trial
@@ -38,16 +38,16 @@ ip link set trial1 master trial0
 nft add table bridge trial
 nft add table inet trial
 """
-"""What the guests and their network are made of, tried once: so a machine that can't do it says so at the start."""
+"""Probes the kernel features that the guests need, so that an unsuitable host fails early."""
 
 
 def main() -> int:
-    """Run the system tests; return 77 if this machine can't, pytest's exit status otherwise."""
+    """Run the system tests. Return pytest's exit status, or 77 if the host can't run them."""
     parser = argparse.ArgumentParser(epilog="Other options go to pytest.", allow_abbrev=False)
     parser.add_argument("--smoke", action="store_true", help="only build, install, provision and kill the leader")
     parser.add_argument("--setup-only", action="store_true", help="only build the guests' image and Ansible")
     chosen, for_pytest = parser.parse_known_args()
-    # As Ctrl-C does: the run below is killed, and with it its namespaces and all guests.
+    # Treat SIGTERM like Ctrl-C: killing the run below also removes its namespaces and guests.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if problem := _cannot():
         print(f"test-system: {problem}", file=sys.stderr)
@@ -90,7 +90,7 @@ def _all_parts() -> dict[str, Callable[[], object]]:
 
 
 def _build(parts: dict[str, Callable[[], object]]) -> None:
-    """Build what the tests need, side by side, before the network is shut out: all of it downloads something."""
+    """Build the prerequisites in parallel. They all download something, so this precedes network isolation."""
     begin = time.monotonic()
     with ThreadPoolExecutor() as pool:
         builds = {pool.submit(build): name for name, build in parts.items()}

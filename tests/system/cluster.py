@@ -1,4 +1,4 @@
-"""The appliance on the guests, asked how it is from outside."""
+"""Black-box queries and checks for the cluster on the guests."""
 
 import json
 from collections import defaultdict
@@ -14,7 +14,7 @@ STATE = "/var/lib/p2pfl-node"
 
 
 def say(sentence: str) -> None:
-    """Print what a check saw."""
+    """Print an observation to the test output."""
     print(f"\n    {sentence}")
 
 
@@ -44,7 +44,7 @@ class Cluster:
         return (self[name], term) if name is not None and not others else None
 
     def leaders(self) -> dict[int, set[str]]:
-        """Return who led each term, as far as the nodes remember, which is since their last start."""
+        """Return the leaders of each term, from the elections that the nodes have seen since they started."""
         led: dict[int, set[str]] = defaultdict(set)
         for guest in self.guests:
             for election in json.loads(guest.get("/v1/elections")):
@@ -57,7 +57,7 @@ class Cluster:
         return until(lambda: self.leader(among), "one leader", within_s)
 
     def wait_another(self, among: Sequence[Guest], than: int) -> tuple[Guest, int]:
-        """Wait for one leader of a term after that one."""
+        """Wait until these nodes agree on a leader in a later term."""
 
         def found() -> tuple[Guest, int] | None:
             leader = self.leader(among)
@@ -71,7 +71,7 @@ class Cluster:
         return -1 if state is None or state["model"] is None else int(state["model"]["version"])
 
     def wait_version(self, version: int, among: Sequence[Guest] | None = None, within_s: float = 90.0) -> None:
-        """Wait until all of these have at least that version; a failure shows what the node and its trainer said."""
+        """Wait until these nodes have at least this version. On failure, show the journal."""
         for guest in among or self.guests:
 
             def has_it(guest: Guest = guest) -> bool:
@@ -83,7 +83,7 @@ class Cluster:
                 raise AssertionError(f"{error}\n{guest.run('journalctl -q --no-pager -o cat -n 60')}") from None
 
     def wait_study(self, name: str) -> None:
-        """Wait until all have a trained model of that study, newer than those of all others."""
+        """Wait until every node's latest model is a trained model of this study."""
         for guest in self.guests:
 
             def trains(guest: Guest = guest) -> bool:
@@ -93,7 +93,7 @@ class Cluster:
             until(trains, f"{guest.name} has a model of the study {name}", 90)
 
     def lineage(self, guest: Guest) -> list[str]:
-        """Return the digests of all committed models of the study that trains, in their order."""
+        """Return the digests of the current study's committed models, in order."""
         return [model["digest"] for model in json.loads(guest.get("/v1/lineage"))]
 
     def check_lineages(self) -> int:
@@ -104,12 +104,12 @@ class Cluster:
         return shortest
 
     def check_kept(self, before: Sequence[str]) -> None:
-        """Check that all these models are still there, in their order, and that rounds go on."""
+        """Check that these models are still in the lineage, in order, and that rounds continue."""
         self.wait_version(len(before))
         assert self.lineage(self.guests[0])[: len(before)] == list(before), "a committed model is lost"
 
     def journal(self, guest: Guest, *matches: str) -> list[dict[str, Any]]:
-        """Return the service's entries of the journal, as it keeps them."""
+        """Return the service's journal entries."""
         said = guest.run(f"journalctl -q -u p2pfl-node -o json --no-pager {' '.join(matches)} || true")
         return [json.loads(line) for line in said.splitlines()]
 
@@ -121,7 +121,7 @@ def show(guest: Guest, *properties: str, unit: str = "p2pfl-node") -> dict[str, 
 
 
 def learn(guest: Guest, options: str, more: str = "") -> None:
-    """Make a new cluster of this node alone, and wait for its first trained model. ``more``: of its study."""
+    """Create a single-node cluster and wait for its first trained model. ``extra_toml`` is appended to the study."""
     guest.run(f"""
 systemctl stop p2pfl-node p2pfl-trainer
 rm -rf /root/made {STATE}/* {PKI}/*

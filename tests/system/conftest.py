@@ -1,4 +1,4 @@
-"""The five guests, for all system tests together: a test finds them as the one before has left them."""
+"""The five guests that all system tests share. Each test starts from the state that the previous one left."""
 
 import os
 from collections.abc import Iterator
@@ -21,11 +21,11 @@ ORDER = (
     "test_operations",
 )
 IN_MEMORY = 15 * 2**30
-"""A machine with that much memory keeps the guests' disks there: they hold 5 GB, which takes a minute to delete."""
+"""With this much RAM, the guests' disks go on a tmpfs: they hold 5 GB, which takes a minute to delete from disk."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip the system tests, unless ``make test-system`` has made them a place; there they run in their order."""
+    """Order the system tests under ``make test-system``, and skip them otherwise."""
     if os.environ.get("P2PFL_SYSTEM_TESTS") == "1":
         items.sort(key=lambda item: ORDER.index(item.path.stem))
         return
@@ -52,7 +52,7 @@ def disks() -> Iterator[Path]:
 def lab(disks: Path) -> Iterator[Lab]:
     """Five booted guests, and the repository that they reach."""
     lab = Lab(CACHE / "rootfs", disks)
-    # What a test of a full disk fills must be small, and not the disk of this machine.
+    # The full-disk test needs a small file system, separate from the host's.
     small = small_disk(disks)
     lab.guests[4].binds = [f"--bind={small}:/var/lib/p2pfl-node"]
     try:

@@ -1,4 +1,4 @@
-"""The control machine, which is the one that hosts the guests: it provisions them by the playbooks, over ssh."""
+"""The Ansible control machine: the host, which provisions the guests over ssh with the playbooks."""
 
 import json
 import os
@@ -16,10 +16,10 @@ from tests.system.repository import URL, VERSIONS
 PLAYBOOKS = Path(__file__).parents[2] / "ansible"
 TOOLS = CACHE / "ansible"
 USER = "ops"
-"""Who may log in to the guests, and there become root by sudo."""
+"""The ssh user on the guests, who has sudo rights."""
 KEY = CACHE / "control-key"
 VALIDATOR = "cyclonedx-python-lib[json-validation]==11.14.0"
-# Five nodes on two cores do little else with a round a second, and playbooks take three times as long.
+# At one round per second, five nodes saturate two cores, and playbooks take three times as long.
 STUDY = """\
 name = "digits"
 
@@ -37,7 +37,7 @@ window_s = 0.5
 
 
 def build() -> None:
-    """Install Ansible, and what checks playbooks and bills of materials, in an environment that is made once."""
+    """Install Ansible, ansible-lint and the SBOM validator in a cached virtual environment."""
     wanted = VALIDATOR + "".join((PLAYBOOKS / f"requirements{part}.txt").read_text() for part in ("", "-lint"))
     whole = TOOLS / ".whole"
     if whole.exists() and whole.read_text() == wanted:
@@ -50,16 +50,16 @@ def build() -> None:
 
 
 def host_of(guest: Guest, guests: Sequence[Guest]) -> dict[str, object]:
-    """Return what the inventory says of one machine: its address, and its share of the data."""
+    """Return a guest's inventory variables: its address and its data shard."""
     data = {"source": "digits", "shard": guests.index(guest), "shards": len(guests)}
     return {"ansible_host": guest.address, "p2pfl_node_data": {"digits": data}}
 
 
 class Played(NamedTuple):
-    """What came of a playbook."""
+    """The result of a playbook run."""
 
     changed: int
-    """Tasks that changed something, on all machines together."""
+    """The number of changed tasks, summed over all hosts."""
     seconds: float
     output: str
 
@@ -68,8 +68,8 @@ class Control:
     """Runs the playbooks on an inventory of all guests.
 
     Attributes:
-        hosts: what only one of them is told.
-        variables, settings: what all are told, and of that the tables of node.toml.
+        hosts: the per-host variables.
+        variables, settings: the group variables, and the node.toml sections among them.
     """
 
     def __init__(self, guests: Sequence[Guest], folder: Path) -> None:
@@ -95,7 +95,7 @@ class Control:
 
     @property
     def kept(self) -> Path:
-        """Where the authority, requests and backups are."""
+        """The directory with the CA, the CSRs and the backups."""
         return self._folder / "p2pfl-node/p2pfl"
 
     def play(self, playbook: str, **variables: str) -> Played:

@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 def sh(*command: str | Path, given: str | None = None, check: bool = True) -> str:
-    """Run a command of the machine that hosts the guests; return its output."""
+    """Run a command on the host, and return its output."""
     done = subprocess.run(list(map(str, command)), input=given, capture_output=True, text=True, check=False)
     if check and done.returncode:
         raise AssertionError(f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}")
@@ -28,7 +28,7 @@ def sh(*command: str | Path, given: str | None = None, check: bool = True) -> st
 
 
 def until(condition: Callable[[], T | None], what: str, within_s: float) -> T:
-    """Return the condition's first true value; fails, saying ``what``, after ``within_s`` seconds."""
+    """Return the condition's first truthy value. Fail with the description after ``within_s`` seconds."""
     end = time.monotonic() + within_s
     while not (value := condition()):
         if time.monotonic() >= end:
@@ -38,7 +38,7 @@ def until(condition: Callable[[], T | None], what: str, within_s: float) -> T:
 
 
 def remove_cgroups() -> None:
-    """Remove what the guests' systemd made in every hierarchy, from the innermost on."""
+    """Remove the cgroups that the guests created in every hierarchy, innermost first."""
     for top in [*CGROUPS.glob("*/p2pfl-system"), CGROUPS / "p2pfl-system"]:
         folders = sorted(top.rglob("*"), reverse=True) if top.is_dir() else []
         for folder in [*(path for path in folders if path.is_dir()), top]:
@@ -47,7 +47,7 @@ def remove_cgroups() -> None:
 
 
 class Guest:
-    """One machine: its disk, its place in the network, and its life."""
+    """One guest machine: its disk, network interface and lifecycle."""
 
     def __init__(self, number: int, rootfs: Path, folder: Path, count: int) -> None:
         self.name = f"node{number}"
@@ -59,10 +59,10 @@ class Guest:
         self._process: subprocess.Popen[bytes] | None = None
         self.namespaces = [f"--network-namespace-path=/run/netns/{self.name}"]
         self.binds: list[str] = []
-        """Options of nspawn, as ``--bind=/host:/guest`` is one."""
+        """Extra nspawn options, such as ``--bind=/host:/guest``."""
 
     def plug_in(self) -> None:
-        """Make its network namespace and its port of the bridge; they outlive a power loss, as a switch's port does."""
+        """Create the guest's network namespace and bridge port. Like a switch port, they survive a power loss."""
         sh("ip", "netns", "add", self.name)
         sh("ip", "link", "add", self._port, "type", "veth", "peer", "name", "eth0", "netns", self.name)
         sh("ip", "link", "set", self._port, "master", BRIDGE, "up")
@@ -72,12 +72,12 @@ class Guest:
         sh("ip", "-n", self.name, "route", "add", "default", "via", CONTROL)
 
     def unplug(self) -> None:
-        """Take it from the network, so that another machine can have its place."""
+        """Disconnect the guest, so that another one can take its place."""
         sh("ip", "link", "delete", self._port)  # the kernel would remove it only some time after the namespace
         sh("ip", "netns", "delete", self.name)
 
     def make_disk(self) -> None:
-        """Make an empty disk over the root file system, with a name and an identity of its own."""
+        """Create an empty overlay on the root file system, with its own host name and machine ID."""
         for part in ("upper/etc", "work", "root"):
             (self._folder / part).mkdir(parents=True)
         etc = self._folder / "upper/etc"
@@ -87,7 +87,7 @@ class Guest:
         (etc / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
 
     def boot(self) -> None:
-        """Switch it on."""
+        """Start the guest without waiting for it."""
         launch = Path(__file__).with_name("launch")
         with (self._folder / "console.log").open("ab") as console:
             guest = [self.name, str(self._rootfs), str(self._folder), *self.namespaces, *self.binds]
@@ -108,17 +108,17 @@ class Guest:
 
     @property
     def init(self) -> int | None:
-        """The process that is PID 1 inside, as this machine numbers it."""
+        """The host PID of the guest's init process."""
         if self._process is None:
             return None
         found = sh("pgrep", "-o", "-P", str(self._process.pid), check=False).split()
         try:
             return int(found[0]) if found and "systemd" in Path(f"/proc/{found[0]}/comm").read_text() else None
         except OSError:
-            return None  # a helper of nspawn's, which has ended since
+            return None  # an nspawn helper that has already exited
 
     def power_off(self) -> None:
-        """Cut its power: its init is killed, and with it all of its processes."""
+        """Simulate a power loss by killing init, and with it all of the guest's processes."""
         init, process = self.init, self._process
         if process is not None:
             os.kill(process.pid if init is None else init, signal.SIGKILL)
@@ -126,7 +126,7 @@ class Guest:
         self._process = None
 
     def replace(self) -> None:
-        """Put a new machine with an empty disk in the place of one that is switched off."""
+        """Replace a powered-off guest with a new one that has an empty disk."""
         sh("rm", "-rf", self._folder)
         self.make_disk()
         self.boot()
@@ -141,18 +141,18 @@ class Guest:
         return sh(*self._enter(), *unit, given=script, check=check)
 
     def get(self, path: str) -> str:
-        """Return what the node's operator API answers; nothing if the node doesn't answer."""
+        """Return the operator API's response, or "" if the node does not respond."""
         url = f"http://127.0.0.1:7002{path}"
         return sh(*self._enter(), "curl", "--silent", "--max-time", "5", url, check=False)
 
     def can_connect(self, target: "str | Guest", port: int) -> bool:
-        """Tell whether TCP to a port of another machine is answered."""
+        """Return whether a TCP connection to a port of another machine succeeds."""
         address = target.address if isinstance(target, Guest) else target
         return "open" in self.run(f"nc -z -w 2 {address} {port} && echo open || true")
 
 
 class Lab:
-    """The bridge and what is plugged into it. To be used in network and mount namespaces of its own."""
+    """The bridge and its guests. Must run in separate network and mount namespaces."""
 
     def __init__(self, rootfs: Path, folder: Path, count: int = 5) -> None:
         self.guests = [Guest(number, rootfs, folder, count) for number in range(1, count + 1)]
@@ -176,12 +176,12 @@ class Lab:
         return time.monotonic() - begin
 
     def down(self) -> None:
-        """Cut the power of all."""
+        """Power off all guests."""
         for guest in self.guests:
             guest.power_off()
 
     def part(self, one: Sequence[Guest], other: Sequence[Guest]) -> None:
-        """Let nothing through the bridge between two sides."""
+        """Partition the network between two groups of guests."""
         left, right = (", ".join(guest.address for guest in side) for side in (one, other))
         rules = "".join(
             f"add rule bridge parted forward ip saddr {{ {a} }} ip daddr {{ {b} }} drop\n"

@@ -1,7 +1,7 @@
-"""The root file system that all guests share: Debian 11 with dnf and rpm, which says that it is RHEL 8.10.
+"""The root file system that all guests share: Debian 11 with dnf and rpm, identifying as RHEL 8.10.
 
-Debian 11 is nearly as old as RHEL 8: glibc 2.31, OpenSSL 1.1.1, systemd 247, firewalld 0.9, rpm 4.16. Its Pythons 3.11
-and 3.12 are conda-forge's. Where one of the two can't be had, the guests are Debian 12, and the output says so.
+Debian 11 is nearly as old as RHEL 8: glibc 2.31, OpenSSL 1.1.1, systemd 247, firewalld 0.9, rpm 4.16. Python 3.11 and
+3.12 come from conda-forge. If either source is unavailable, the guests fall back to Debian 12, and the output says so.
 """
 
 from pathlib import Path
@@ -70,7 +70,7 @@ def _install(release: str, rootfs: Path, *options: str) -> None:
 
 
 def _install_python(version: str) -> str:
-    """Return the command that does it, for mmdebstrap, which puts the guests' root in place of $1."""
+    """Return an mmdebstrap hook that installs this Python. $1 is the guests' root directory."""
     place = f"/opt/python{version}"
     # Nothing that needs a newer glibc than RHEL 8 has.
     return (
@@ -100,7 +100,7 @@ def _pretend(rootfs: Path) -> None:
 
 
 def _let_in(rootfs: Path) -> None:
-    """Let the control machine log in, and there become root by sudo."""
+    """Give the control machine ssh access with sudo rights."""
     for path in (KEY, KEY.with_suffix(".pub")):
         path.unlink(missing_ok=True)
     sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "control", "-f", KEY)

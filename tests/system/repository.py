@@ -40,9 +40,9 @@ curl --silent --show-error --fail --connect-timeout 5 --retry 9 --retry-all-erro
 rpm -i --quiet el8-provides-8.10-1.noarch.rpm
 rm el8-provides-8.10-1.noarch.rpm
 """
-"""Lets a guest have the stand-in. A machine that has only just booted once got no connection for two minutes."""
+"""Installs the stub package on a guest. It retries: a freshly booted guest once had no connection for two minutes."""
 OWN_PYTHON = ("torch", "numpy", "msgspec", "safetensors", "click", "sdnotify", "pyarrow")
-"""What packaging/rpm/README.md says that a site's own Python must have."""
+"""The packages that a site's own Python needs, according to packaging/rpm/README.md."""
 
 
 def build(cache: Path, versions: Sequence[str] = VERSIONS) -> Path:
@@ -64,7 +64,7 @@ def build(cache: Path, versions: Sequence[str] = VERSIONS) -> Path:
     sh("rpmbuild", "-bb", "--define", f"_topdir {top}", "--define", "_binary_payload w6.xzdio", cache / "stub.spec")
     for package in top.rglob("*.rpm"):
         shutil.copy(package, rpms)
-    # A home of their own: the key is made for this run, and signs nothing else.
+    # A separate GnuPG home: the key is generated for this run and signs nothing else.
     home = cache / "gnupg"
     shutil.rmtree(home, ignore_errors=True)
     home.mkdir(mode=0o700)
@@ -87,7 +87,7 @@ def build_core_for_python_3_12(cache: Path, rootfs: Path) -> None:
 
 
 def build_own_python(cache: Path) -> None:
-    """Make what a site may have at /opt/torch: a virtual environment with PyTorch, on the guests' Python."""
+    """Build a site's own Python for /opt/torch: a virtual environment with PyTorch, on the guests' interpreter."""
     folder = cache / "torch"
     whole, recipe = folder / ".whole", " ".join(OWN_PYTHON)
     if whole.exists() and whole.read_text() == recipe:
@@ -104,7 +104,7 @@ def build_own_python(cache: Path) -> None:
 
 @contextlib.contextmanager
 def served(repository: Path) -> Iterator[None]:
-    """Serve it on the bridge's own address."""
+    """Serve the repository on the bridge's address."""
     handler = functools.partial(_Quiet, directory=str(repository))
     with http.server.ThreadingHTTPServer((CONTROL, 8080), handler) as server:
         thread = threading.Thread(target=server.serve_forever)
@@ -118,4 +118,4 @@ def served(repository: Path) -> Iterator[None]:
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the library's name
-        """Say nothing."""
+        """Suppress request logging."""

@@ -1,4 +1,4 @@
-"""What fails in a cluster's life, and what it comes to."""
+"""Fault injection on the provisioned cluster: crashes, power loss, partitions, a full disk and clock jumps."""
 
 import time
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from tests.system.guests import Guest, Lab, until
 
 @pytest.fixture(scope="module", autouse=True)
 def _a_round_each_second(cluster: Cluster) -> Iterator[None]:
-    """Keep these tests from waiting for rounds: another study trains meanwhile. Any node takes the commands."""
+    """Switch to a study with one round per second, so that these tests wait less. Any node accepts the commands."""
     quick = STUDY.replace('"digits"', '"quick"', 1).replace("interval_s = 5.0", "interval_s = 1.0")
     cluster.guests[1].run(f"""
 p2pfl-node study pause digits
@@ -28,7 +28,7 @@ p2pfl-node study start /root/quick.toml
 
 
 @pytest.mark.smoke
-def test_the_leader_is_killed(cluster: Cluster) -> None:
+def test_killed_leader_is_replaced_and_restarted(cluster: Cluster) -> None:
     leader, term = cluster.wait_leader()
     version, rest = cluster.version(leader), cluster.others(leader)
     begin = time.monotonic()
@@ -45,7 +45,7 @@ def test_the_leader_is_killed(cluster: Cluster) -> None:
     cluster.check_lineages()
 
 
-def test_a_machine_loses_power_and_comes_back(cluster: Cluster) -> None:
+def test_node_catches_up_after_power_loss(cluster: Cluster) -> None:
     victim, _ = cluster.wait_leader()
     victim = next(guest for guest in (victim, *cluster.guests) if not guest.binds)
     rest, version = cluster.others(victim), cluster.version(victim)
@@ -54,10 +54,10 @@ def test_a_machine_loses_power_and_comes_back(cluster: Cluster) -> None:
     victim.boot()
     victim.wait_up()
     cluster.wait_version(version + 3)
-    say(f"{victim.name} lost its power, the others went on, and it has all {cluster.check_lineages()} models")
+    say(f"{victim.name} lost power, the others continued, and it has all {cluster.check_lineages()} models")
 
 
-def test_the_leader_is_parted_from_the_others(lab: Lab, cluster: Cluster) -> None:
+def test_partitioned_leader_is_replaced_and_catches_up(lab: Lab, cluster: Cluster) -> None:
     leader, term = cluster.wait_leader()
     rest = cluster.others(leader)
     lab.part([leader], rest)
@@ -65,47 +65,47 @@ def test_the_leader_is_parted_from_the_others(lab: Lab, cluster: Cluster) -> Non
     version = cluster.version(successor)
     cluster.wait_version(version + 2, rest)
     behind = cluster.version(leader)
-    assert behind < version + 2, "one of five has committed something"
+    assert behind < version + 2, "the isolated node must not commit"
     lab.heal()
     cluster.wait_version(version + 3)
     length = cluster.check_lineages()
     say(
-        f"four went on under {successor.name} (term {later}), {leader.name} stood still at version {behind}; healed: "
+        f"four continued under {successor.name} (term {later}), {leader.name} stayed at version {behind}; healed: "
         f"{length} models, the same on all"
     )
 
 
-def test_two_are_parted_from_three(lab: Lab, cluster: Cluster) -> None:
-    """Of five, four must agree, since one may lie."""
+def test_two_three_partition_has_no_leader_until_healed(lab: Lab, cluster: Cluster) -> None:
+    """The quorum is four of five, because one node may be Byzantine."""
     leader, _ = cluster.wait_leader()
     two = [leader, cluster.others(leader)[0]]
     lab.part(two, cluster.others(*two))
     until(
         lambda: not any((cluster.status(guest) or {"leader": "unknown"})["leader"] for guest in cluster.guests),
-        "nobody leads",
+        "no node has a leader",
         60,
     )
     version = max(map(cluster.version, cluster.guests))
     lab.heal()
     cluster.wait_version(version + 2)
-    say(f"two were parted from three: nobody led; healed: {cluster.check_lineages()} models, the same on all")
+    say(f"two partitioned from three: no leader; healed: {cluster.check_lineages()} models, the same on all")
 
 
-def test_a_full_disk(lab: Lab, cluster: Cluster) -> None:
+def test_node_recovers_from_full_disk_without_restart(lab: Lab, cluster: Cluster) -> None:
     guest = lab.guests[4]
     # As the kernel's root, since the last blocks of a file system are root's.
     guest.run(f"dd if=/dev/zero of={STATE}/filler bs=64k 2>/dev/null || true")
-    text = until(lambda: _status_text(guest, "disk is full"), "a status that says so", 60)
+    text = until(lambda: _status_text(guest, "disk is full"), "the status reports the full disk", 60)
     begin = cluster.version(cluster.others(guest)[0])
     cluster.wait_version(begin + 2, cluster.others(guest))
     restarts = show(guest, "NRestarts")["NRestarts"]
     assert show(guest, "ActiveState", "SubState") == {"ActiveState": "active", "SubState": "running"}
     say(f"systemctl status of {guest.name}: {text[:150]}")
     guest.run(f"rm {STATE}/filler")
-    until(lambda: not _status_text(guest, "disk is full"), "it is mended by itself", 90)
+    until(lambda: not _status_text(guest, "disk is full"), "the fault clears", 90)
     cluster.wait_version(cluster.version(cluster.others(guest)[0]) + 1)
     said = "\n".join(entry["MESSAGE"] for entry in cluster.journal(guest)[-60:])
-    assert show(guest, "NRestarts")["NRestarts"] == restarts, f"systemd had nothing to do:\n{said}"
+    assert show(guest, "NRestarts")["NRestarts"] == restarts, f"systemd restarted the node:\n{said}"
     cluster.check_lineages()
 
 
@@ -114,7 +114,7 @@ def _status_text(guest: Guest, part: str) -> str:
     return text if part in text else ""
 
 
-def test_the_watchdog_ends_a_stopped_process(cluster: Cluster) -> None:
+def test_watchdog_restarts_stopped_node(cluster: Cluster) -> None:
     guest = cluster.guests[1]
     before = int(show(guest, "NRestarts")["NRestarts"])
     begin = time.monotonic()
@@ -133,8 +133,8 @@ Environment=FAKETIME_TIMESTAMP_FILE=/etc/p2pfl-node/clock FAKETIME_NO_CACHE=1 FA
 """
 
 
-def test_the_clock_jumps_by_a_day(cluster: Cluster) -> None:
-    """A guest can't set its clock: a preloaded library shows another one to the service alone."""
+def test_one_day_clock_jump_causes_no_election_or_restart(cluster: Cluster) -> None:
+    """A guest can't set its clock, so libfaketime shifts it for the service only."""
     guest = cluster.guests[0]
     folder = "/etc/systemd/system/p2pfl-node.service.d"
     guest.run(f"mkdir -p {folder}; cat >{folder}/clock.conf <<'END'\n{CLOCK}\nEND\necho +0 >/etc/p2pfl-node/clock")
@@ -144,8 +144,8 @@ def test_the_clock_jumps_by_a_day(cluster: Cluster) -> None:
     guest.run("echo +1d >/etc/p2pfl-node/clock")
     after = until(lambda: (days := _days_left(cluster, guest)) < before - 0.9 and days, "another time in it", 20)
     cluster.wait_version(version + 5)
-    assert cluster.wait_leader() == (leader, term), "nothing else happened"
-    assert show(guest, "NRestarts")["NRestarts"] == "0", "a restart by hand has set the count to 0"
+    assert cluster.wait_leader() == (leader, term), "the leader and the term must not change"
+    assert show(guest, "NRestarts")["NRestarts"] == "0", "the manual restart reset the count to 0"
     say(
         f"{guest.name} is a day ahead ({before} and then {after} days left of its certificate); {leader.name} still "
         f"leads term {term}, and five more models are committed"

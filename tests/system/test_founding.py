@@ -1,4 +1,4 @@
-"""Only a cluster that the playbook founds gets ``cluster.protocol``. Each machine is a local folder here."""
+"""Only a cluster that the playbook creates gets ``cluster.protocol``. Each machine is a local directory here."""
 
 import json
 import os
@@ -83,18 +83,20 @@ def play(folder: Path, machines: str, limit: str, *, has_authority: bool = True,
         ("state-only state-only empty", "all", "- - -"),
     ],
 )
-def test_the_key_says_how_the_cluster_was_founded(tmp_path: Path, machines: str, limit: str, expected: str) -> None:
+def test_protocol_key_reflects_how_cluster_was_created(
+    tmp_path: Path, machines: str, limit: str, expected: str
+) -> None:
     assert play(tmp_path, machines, limit) == expected
 
 
-def test_a_cluster_is_founded_while_a_founder_is_down(tmp_path: Path) -> None:
+def test_cluster_is_created_while_one_initial_member_is_down(tmp_path: Path) -> None:
     assert play(tmp_path, "down empty empty", "b,c", has_authority=False) == "2 2"
 
 
-def test_a_new_machine_does_not_found_a_cluster_that_is_only_unreachable(tmp_path: Path) -> None:
+def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -> None:
     assert "Can't tell whether this cluster is new" in play(tmp_path, "down down empty", "c")
     assert not list(tmp_path.glob("*/written.toml"))
 
 
-def test_a_cluster_that_is_founded_with_0_2_gets_no_key(tmp_path: Path) -> None:
+def test_cluster_created_with_0_2_gets_no_protocol_key(tmp_path: Path) -> None:
     assert play(tmp_path, "empty empty empty", "all", is_old=True) == "- - -"

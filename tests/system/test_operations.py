@@ -1,4 +1,4 @@
-"""What an operator does over the years, by the playbooks, while rounds go on."""
+"""Maintenance with the playbooks, while rounds continue."""
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +12,7 @@ from tests.system.guests import Guest, Lab, until
 from tests.system.repository import BE_RHEL, VERSIONS
 
 
-def test_restarts_one_after_another_lose_nothing(control: Control, cluster: Cluster) -> None:
+def test_rolling_restart_loses_no_model(control: Control, cluster: Cluster) -> None:
     before = cluster.lineage(cluster.guests[0])
     done = control.play("rolling_restart.yml")
     assert done.changed == len(cluster.guests)
@@ -20,7 +20,7 @@ def test_restarts_one_after_another_lose_nothing(control: Control, cluster: Clus
     say(f"rolling_restart.yml: {done.seconds:.1f} s; the {len(before)} models before are there, and rounds go on")
 
 
-def test_a_lost_machine_is_removed(control: Control, cluster: Cluster) -> None:
+def test_remove_node_removes_powered_off_member(control: Control, cluster: Cluster) -> None:
     guest = next(guest for guest in cluster.guests if guest.binds)  # it has the small disk
     guest.power_off()
     removed = control.play("remove_node.yml", p2pfl_node_gone=guest.name)
@@ -29,8 +29,8 @@ def test_a_lost_machine_is_removed(control: Control, cluster: Cluster) -> None:
     say(f"remove_node.yml with {guest.name} switched off: {removed.seconds:.1f} s; the other four go on")
 
 
-def test_the_leader_leaves(control: Control, cluster: Cluster) -> None:
-    """So three nodes are left for the tests below: each node makes a playbook slower on two cores."""
+def test_remove_node_removes_leader(control: Control, cluster: Cluster) -> None:
+    """This leaves three nodes for the tests below, since each node slows the playbooks down on two cores."""
     leader, _ = cluster.wait_leader()
     before = cluster.lineage(leader)
     control.play("remove_node.yml", p2pfl_node_gone=leader.name)
@@ -45,11 +45,11 @@ def test_the_leader_leaves(control: Control, cluster: Cluster) -> None:
     say(f"site.yml without it, and with another period_s: {done.seconds:.1f} s; all {len(before)} models are there")
 
 
-def test_a_removal_that_the_cluster_refuses_changes_nothing(control: Control, cluster: Cluster) -> None:
+def test_rejected_removal_changes_nothing(control: Control, cluster: Cluster) -> None:
     guest = cluster.guests[0]
     refused = control.refused("remove_node.yml", p2pfl_node_gone=guest.name)
     said = " ".join(refused.output.split())
-    assert "the study digits needs 3 updates in each round" in said, refused.output
+    assert "study digits needs 3 updates per round" in said, refused.output
     assert f"No node has confirmed the removal of {guest.name}" in said, refused.output
     assert refused.changed == 0, refused.output
     assert show(guest, "ActiveState") == {"ActiveState": "active"}
@@ -61,7 +61,7 @@ def _forget(control: Control, cluster: Cluster, guest: Guest) -> None:
     cluster.guests.remove(guest)
 
 
-def test_certificates_are_renewed_while_they_run(control: Control, cluster: Cluster) -> None:
+def test_certificates_are_renewed_without_restart(control: Control, cluster: Cluster) -> None:
     assert control.play("renew_certificates.yml").changed == 0, "they last longer than 90 days"
     serials, process = (
         [_serial(guest) for guest in cluster.guests],
@@ -79,14 +79,16 @@ def _serial(guest: Guest) -> str:
     return guest.run(f"sha256sum {PKI}/node.pem {PKI}/node.key")
 
 
-def test_a_backup_brings_the_cluster_back(control: Control, cluster: Cluster) -> None:
+def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster) -> None:
     done = control.play("backup.yml")
     backup = next((control.kept / "backups").iterdir())
     assert sorted(path.name for path in backup.iterdir()) == [
         "authority.tar.gz",
         *(f"{guest.name}.tar.gz" for guest in cluster.guests),
     ]
-    assert {path.stat().st_mode & 0o77 for path in (backup, *backup.iterdir())} == {0}, "for nobody else to read"
+    assert {path.stat().st_mode & 0o77 for path in (backup, *backup.iterdir())} == {0}, (
+        "only the owner may read backups"
+    )
     size = sum(path.stat().st_size for path in backup.iterdir())
     before = cluster.check_lineages()
     say(f"backup.yml: {done.seconds:.1f} s, {size:,} bytes")
@@ -102,12 +104,12 @@ def test_a_backup_brings_the_cluster_back(control: Control, cluster: Cluster) ->
     say(f"restore.yml after all state and keys were lost: {done.seconds:.1f} s; {len(kept)} models are back")
 
 
-def test_a_rolling_upgrade(control: Control, cluster: Cluster) -> None:
+def test_rolling_upgrade_keeps_models_and_configuration(control: Control, cluster: Cluster) -> None:
     before = cluster.lineage(cluster.guests[0])
     for guest in cluster.guests:
         guest.run(f"echo '# mine' >>{CONFIGURATION}")
     done = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[1])
-    assert done.output.count(f"version {VERSIONS[1]} runs") == len(cluster.guests)
+    assert done.output.count(f"running version {VERSIONS[1]}") == len(cluster.guests)
     for guest in cluster.guests:
         assert "# mine" in guest.run(f"cat {CONFIGURATION}")
         guest.run(f"sed -i '/^# mine$/d' {CONFIGURATION}")  # or site.yml would remove it, and restart the node
@@ -115,18 +117,18 @@ def test_a_rolling_upgrade(control: Control, cluster: Cluster) -> None:
     say(f"rolling_upgrade.yml from {VERSIONS[0]} to {VERSIONS[1]}: {done.seconds:.1f} s, no model lost")
 
 
-def test_all_nodes_change_the_version_at_once(control: Control, cluster: Cluster) -> None:
-    """As they must where the nodes of the two versions don't hear each other: after a backup."""
+def test_simultaneous_version_change_takes_backup_and_keeps_models(control: Control, cluster: Cluster) -> None:
+    """This is required when the two versions can't communicate."""
     before, backups = cluster.lineage(cluster.guests[0]), control.kept / "backups"
     kept = set(backups.iterdir())
     done = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[0], p2pfl_node_at_once="100%")
-    assert done.output.count(f"version {VERSIONS[0]} runs") == len(cluster.guests)
+    assert done.output.count(f"running version {VERSIONS[0]}") == len(cluster.guests)
     assert [len(list(each.iterdir())) for each in set(backups.iterdir()) - kept] == [len(cluster.guests) + 1]
     cluster.check_kept(before)
     say(f"rolling_upgrade.yml, all nodes at once: {done.seconds:.1f} s, no model lost")
 
 
-def test_machines_that_change_the_version_at_once_restart_one_after_another(cluster: Cluster) -> None:
+def test_simultaneous_dnf_upgrades_restart_nodes_one_at_a_time(cluster: Cluster) -> None:
     before = cluster.lineage(cluster.guests[0])
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda guest: guest.run(f"dnf upgrade -y -q p2pfl-node-{VERSIONS[1]}"), cluster.guests))
@@ -142,12 +144,12 @@ def test_machines_that_change_the_version_at_once_restart_one_after_another(clus
 
 
 def _last_pause(guest: Guest) -> tuple[float, float]:
-    """Return when the service last ended, and when it was ready again, on the clock that all guests share."""
+    """Return when the service last stopped and when it was ready again, on the guests' shared monotonic clock."""
     times = show(guest, "ActiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic")
     return int(times["ActiveExitTimestampMonotonic"]) / 1e6, int(times["ActiveEnterTimestampMonotonic"]) / 1e6
 
 
-def test_a_new_machine_is_added(lab: Lab, control: Control, cluster: Cluster) -> None:
+def test_add_node_joins_new_machine_without_restarting_others(lab: Lab, control: Control, cluster: Cluster) -> None:
     rest = list(cluster.guests)
     guest = next(guest for guest in lab.guests if guest not in rest and not guest.binds)
     guest.replace()
@@ -159,13 +161,13 @@ def test_a_new_machine_is_added(lab: Lab, control: Control, cluster: Cluster) ->
     control.hosts[guest.name] = {**host_of(guest, lab.guests), "p2pfl_node_join": True}
     cluster.guests.append(guest)
     added = control.play("add_node.yml")
-    assert [show(other, "MainPID") for other in rest] == starts, "the others go on as they are"
+    assert [show(other, "MainPID") for other in rest] == starts, "the other nodes must not restart"
     cluster.wait_version(cluster.version(rest[0]) + 1)
     models = cluster.check_lineages()
     say(f"add_node.yml with a new machine, which has RHEL 9: {added.seconds:.1f} s; it has all {models} models")
 
 
-def test_a_second_control_machine_with_the_authority_finds_nothing_to_do(
+def test_second_control_machine_with_ca_changes_no_node(
     control: Control, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     starts = [show(other, "MainPID") for other in cluster.guests]
@@ -179,7 +181,7 @@ def test_a_second_control_machine_with_the_authority_finds_nothing_to_do(
     say(f"add_node.yml again, from a second control machine: {again.seconds:.1f} s, no changes")
 
 
-def test_a_removal_keeps_state_and_keys(cluster: Cluster) -> None:
+def test_package_removal_keeps_state_and_keys(cluster: Cluster) -> None:
     guest = cluster.guests[2]
     guest.run("dnf remove -y -q p2pfl-node")
     assert guest.run("systemctl is-active p2pfl-node || true").strip() == "inactive"

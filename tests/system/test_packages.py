@@ -1,4 +1,4 @@
-"""What dnf installs on a bare machine, and that it trains: with the packaged PyTorch, or with a site's own Python."""
+"""dnf installs a working node on a bare machine, with the packaged PyTorch or with a site's own Python."""
 
 import json
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ OWN = "/opt/torch/bin/python"
 
 @pytest.fixture
 def bare(lab: Lab, disks: Path) -> Iterator[Guest]:
-    """A machine that knows the repository, and has nothing of ours."""
+    """A guest with the repository configured and none of our packages installed."""
     assert len(lab.guests) < 7
     guest = Guest(7, CACHE / "rootfs", disks, 7)
     guest.binds = [f"--bind-ro={CACHE / 'torch'}:/opt/torch", f"--bind-ro={CACHE / 'rpms-3.12'}:/mnt"]
@@ -49,7 +49,7 @@ def _trainer_runs(guest: Guest) -> str:
 
 
 def _check_bill(guest: Guest, package: str) -> None:
-    """Check a bill of materials against the schema, and that it has what rpm says is bundled."""
+    """Check that a package's SBOM is valid and lists what rpm reports as bundled."""
     bill = guest.run(f"cat /usr/share/p2pfl-node/{package.rpartition('-')[2]}.cdx.json")
     assert sh(TOOLS / "bin/python", "-c", VALIDATE, given=bill).strip() == "None"
     provided = guest.run(f"rpm -q --provides {package}").splitlines()
@@ -59,7 +59,7 @@ def _check_bill(guest: Guest, package: str) -> None:
 
 
 @pytest.mark.smoke
-def test_one_command_installs_a_node_that_trains(bare: Guest) -> None:
+def test_dnf_installs_node_that_trains(bare: Guest) -> None:
     bare.run(f"{INSTALL} p2pfl-node")
     assert _packages(bare) == ["p2pfl-node", "p2pfl-node-core", "p2pfl-trainer"]
     learn(bare, "--task ann")
@@ -68,20 +68,20 @@ def test_one_command_installs_a_node_that_trains(bare: Guest) -> None:
     say(f"dnf install p2pfl-node: {', '.join(_packages(bare))}; it trains")
 
 
-def test_the_core_trains_with_the_sites_own_python(bare: Guest) -> None:
-    """And where SELinux's targeted policy is installed, ours comes by itself."""
+def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
+    """Also checks that our SELinux policy is pulled in when the targeted policy is installed."""
     bare.run(f"{INSTALL} selinux-policy-targeted; {INSTALL} p2pfl-node-core")
     assert _packages(bare) == ["p2pfl-node-core", "p2pfl-node-selinux"]
     bare.run(f"echo P2PFL_PYTHON={OWN} >>/etc/sysconfig/p2pfl-trainer")
     learn(bare, "--task ann")
     assert _trainer_runs(bare).startswith(OWN)
-    assert "this Python has no PyTorch" in bare.run("p2pfl-node check")
+    assert "PyTorch is not installed in this Python" in bare.run("p2pfl-node check")
     refused = bare.run("p2pfl-node simulate /root/made/node0/study.toml 2>&1 || true")
     assert "install the package p2pfl-trainer" in refused, refused
     say(f"p2pfl-node-core alone trains with {OWN}")
 
 
-def test_the_core_for_python_3_12_trains(bare: Guest) -> None:
+def test_core_package_for_python_3_12_trains(bare: Guest) -> None:
     """RHEL 10 has no other Python, and no PyTorch is packaged for that one: the trainer's is the site's own."""
     if "3.12" not in bare.run("ls /opt"):
         pytest.skip("guests of Debian 12 have no Python 3.12")

@@ -1,4 +1,4 @@
-"""From five bare machines to rounds: the playbook, and what it leaves, as an operator and an attacker see it."""
+"""Provisioning five bare machines with the playbook, and checks of the result's operability and hardening."""
 
 import re
 
@@ -11,21 +11,21 @@ from tests.system.repository import BE_RHEL
 
 MOST_EXPOSED = 1.5
 STRANGER = "192.0.2.1"
-"""Somebody else's machine, to which an operator has opened a port."""
+"""An unrelated host for which an operator has opened a port."""
 
 
 def leaders_named(output: str) -> dict[str, tuple[str, int]]:
-    """Return whom each node said it followed, and in which term: a busy machine's first leader need not last."""
+    """Return the leader and term that each node reported. On a busy host, the first leader may not last."""
     found = re.findall(r"ok: \[(\w+)\] => *\n +msg: (?:leader of|follower of (\w+) in) term (\d+),", output)
     return {name: (whom or name, int(term)) for name, whom, term in found}
 
 
-def test_the_playbooks_are_clean(control: Control) -> None:
+def test_playbooks_pass_ansible_lint(control: Control) -> None:
     say(f"ansible-lint: {control.lint()}")
 
 
 @pytest.mark.smoke
-def test_the_playbook_provisions_five_machines(control: Control, cluster: Cluster) -> None:
+def test_site_playbook_provisions_five_machines(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
         guest.run(BE_RHEL)
     former, member = cluster.guests[:2]
@@ -33,7 +33,7 @@ def test_the_playbook_provisions_five_machines(control: Control, cluster: Cluste
         former.run(f"firewall-cmd --permanent --add-rich-rule='{_rule(address, 7001, 'udp')}'; firewall-cmd --reload")
     done = control.play("site.yml")
     said = leaders_named(done.output)
-    assert said.keys() == {guest.name for guest in cluster.guests}, "every node says whom it follows"
+    assert said.keys() == {guest.name for guest in cluster.guests}, "every node reports its leader"
     leader, term = cluster.wait_leader()
     led = cluster.leaders()
     assert led[term] == {leader.name}
@@ -51,18 +51,16 @@ def test_the_playbook_provisions_five_machines(control: Control, cluster: Cluste
     say(f"from the package's installation on node5 to the first committed round: {committed / 1e6 - installed:.0f} s")
 
 
-def test_a_control_machine_without_the_authority_changes_nothing(
-    cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_control_machine_without_ca_changes_nothing(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> None:
     before = [_settings(guest) for guest in cluster.guests]
     second = Control(cluster.guests, tmp_path_factory.mktemp("second-control"))
     refused = second.refused("site.yml")
     said = " ".join(refused.output.split())
-    assert said.count("copy that folder from the control machine that set up the cluster") == 1, refused.output
+    assert said.count("from the control machine that set up the cluster") == 1, refused.output
     assert refused.changed == 0, refused.output
-    assert not second.kept.exists(), "no other authority was made"
+    assert not second.kept.exists(), "no second CA may be created"
     assert [_settings(guest) for guest in cluster.guests] == before
-    say(f"site.yml from a control machine without the authority: refused after {refused.seconds:.1f} s")
+    say(f"site.yml from a control machine without the CA: rejected after {refused.seconds:.1f} s")
 
 
 def _settings(guest: Guest) -> str:
@@ -70,7 +68,7 @@ def _settings(guest: Guest) -> str:
 
 
 @pytest.mark.smoke
-def test_what_dnf_installed(cluster: Cluster) -> None:
+def test_installed_packages_are_signed_intact_and_have_correct_permissions(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     sizes = guest.run("rpm -q --qf '%{NAME}: %{SIZE} bytes, ' p2pfl-node-core p2pfl-trainer")
     say(f"installed: {sizes} {guest.run('dnf --version | head -1').strip()}, {guest.run('rpm --version')}")
@@ -88,7 +86,7 @@ def test_what_dnf_installed(cluster: Cluster) -> None:
     ]
 
 
-def test_the_packages_name_the_licences_of_what_they_bundle(cluster: Cluster) -> None:
+def test_packages_list_licences_of_bundled_software(cluster: Cluster) -> None:
     said = cluster.guests[0].run("rpm -q --qf '%{LICENSE}\\n' p2pfl-node-core p2pfl-trainer")
     for licence in (
         "GPL-3.0-or-later WITH GCC-exception-3.1",
@@ -101,7 +99,7 @@ def test_the_packages_name_the_licences_of_what_they_bundle(cluster: Cluster) ->
     assert not re.search("torchvision|pillow", bundled), "their decoders would need many security updates"
 
 
-def test_the_command_has_a_manual_page_and_completes(cluster: Cluster) -> None:
+def test_man_page_and_bash_completion_are_installed(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     assert "study start FILE" in guest.run("zcat /usr/share/man/man1/p2pfl-node.1.gz")
     complete = "source /usr/share/bash-completion/completions/p2pfl-node; COMP_WORDS=(p2pfl-node stu) COMP_CWORD=1"
@@ -109,7 +107,7 @@ def test_the_command_has_a_manual_page_and_completes(cluster: Cluster) -> None:
 
 
 @pytest.mark.smoke
-def test_keys_stay_where_they_were_made(control: Control, cluster: Cluster) -> None:
+def test_node_private_keys_never_reach_control_machine(control: Control, cluster: Cluster) -> None:
     for guest in cluster.guests:
         assert guest.run(f"stat -c '%a %U' {PKI}/node.key").strip() == "600 p2pfl-node"
     files = [path for path in control.kept.rglob("*") if path.is_file()]
@@ -119,7 +117,7 @@ def test_keys_stay_where_they_were_made(control: Control, cluster: Cluster) -> N
 
 
 @pytest.mark.smoke
-def test_the_group_operates_and_nobody_else(cluster: Cluster) -> None:
+def test_only_group_members_can_operate_node(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     ask = "p2pfl-node member list 2>&1 || true"
     assert "run it with sudo, or join the group p2pfl-node" in guest.run(f"runuser -u nobody -- {ask}")
@@ -131,7 +129,7 @@ def test_the_group_operates_and_nobody_else(cluster: Cluster) -> None:
 
 
 @pytest.mark.smoke
-def test_it_is_hardened_and_still_works(cluster: Cluster) -> None:
+def test_services_are_hardened_and_still_train(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     for unit in ("p2pfl-node", "p2pfl-trainer"):
         said = guest.run(f"systemd-analyze security --no-pager {unit} | tail -1")
@@ -143,7 +141,7 @@ def test_it_is_hardened_and_still_works(cluster: Cluster) -> None:
 
 
 @pytest.mark.smoke
-def test_the_firewall_lets_members_in_and_nobody_else(cluster: Cluster) -> None:
+def test_firewall_admits_only_members_to_mesh_port(cluster: Cluster) -> None:
     guest, member = cluster.guests[0], cluster.guests[1]
     assert member.can_connect(guest, 7000)
     for port in (7001, 7002, 8000):
@@ -166,7 +164,7 @@ def _control_reaches(guest: Guest, port: int) -> bool:
     return "open" in sh("bash", "-c", f"timeout 2 bash -c '</dev/tcp/{guest.address}/{port}' && echo open", check=False)
 
 
-def test_the_journal_has_fields(cluster: Cluster) -> None:
+def test_journal_entries_have_structured_fields(cluster: Cluster) -> None:
     leader, _ = cluster.wait_leader()
     found = cluster.journal(leader, "P2PFL_ROUND=1")
     assert found, "journalctl -u p2pfl-node P2PFL_ROUND=1 finds nothing"
@@ -179,7 +177,7 @@ def test_the_journal_has_fields(cluster: Cluster) -> None:
     say(f"journalctl P2PFL_ROUND=1: {committed[0]['MESSAGE']}")
 
 
-def test_reload_applies_what_can_change(cluster: Cluster) -> None:
+def test_systemctl_reload_applies_valid_and_rejects_invalid_config(cluster: Cluster) -> None:
     guest = cluster.guests[0]
     pid = show(guest, "MainPID")
     guest.run(f"cp -p {CONFIGURATION} /root; printf '[logging]\\nlevel = \"debug\"\\n' >>{CONFIGURATION}")
@@ -193,8 +191,8 @@ def test_reload_applies_what_can_change(cluster: Cluster) -> None:
 
 
 @pytest.mark.smoke
-def test_nothing_reaches_the_outside(cluster: Cluster) -> None:
-    """The guests' way out is this machine's end of the bridge, in a network namespace that leads nowhere."""
+def test_guests_have_no_route_to_internet(cluster: Cluster) -> None:
+    """The guests' gateway is the host's end of the bridge, in a network namespace without a default route."""
     assert "default via" in cluster.guests[0].run("ip route")
     assert sh("ip", "-o", "route", "show", "default") == ""
     say("no route leads out of this run's network namespace")

@@ -1,6 +1,6 @@
-"""The trainer has the data, and neither keys nor network; the node the reverse. Under the units as they are shipped.
+"""Under the shipped units, the trainer has the data but no keys or network, and the node has the reverse.
 
-All on one machine, hardened by the STIG for RHEL 8: it allows no user namespaces.
+These tests use one guest that allows no user namespaces, as the STIG for RHEL 8 requires.
 """
 
 import os
@@ -16,7 +16,7 @@ from tests.system.repository import VERSIONS
 TRAINER = "p2pfl-trainer"
 OWN = "/var/lib/p2pfl-trainer"
 DATA = f"{OWN}/loans.csv"
-TORN = "the wool is torn"
+TORN = "injected task failure"
 OPTIONS = """
 [task.options]
 label = "repaid"
@@ -90,7 +90,7 @@ def make(data, options, folder):
 
 
 class HardenedGuest(Guest):
-    """Has a user namespace of its own, and with it a limit of its own on user namespaces."""
+    """A guest in its own user namespace, so that it has its own limit on user namespaces."""
 
     def __init__(self, rootfs: Path, folder: Path) -> None:
         super().__init__(6, rootfs, folder, 6)
@@ -138,22 +138,22 @@ def site(lab: Lab, disks: Path) -> Iterator[HardenedGuest]:
         guest.power_off()
 
 
-def test_the_cnn_trains(site: HardenedGuest) -> None:
+def test_cnn_trains_without_user_namespaces(site: HardenedGuest) -> None:
     learn(site, "--task cnn")
     assert show(site, "NRestarts") == show(site, "NRestarts", unit=TRAINER) == {"NRestarts": "0"}
     say("with user.max_user_namespaces = 0 both services start, and train the task cnn")
 
 
-def test_the_node_trains_on_data_that_it_cannot_read(site: HardenedGuest) -> None:
+def test_site_trains_on_data_that_node_cannot_read(site: HardenedGuest) -> None:
     learn(site, f"--task tabular --data table:{DATA}", OPTIONS)
     assert "refused" in site.run(f"runuser -u p2pfl-node -- cat {DATA} 2>/dev/null || echo refused")
-    # Not even as root it would find the folder.
+    # The directory is hidden in the node's mount namespace, even from root.
     assert site.run(f"ls -A /proc/{site.processes()[0]}/root{OWN}").strip() == ""
     say(f"{DATA}, mode 0600, trains the task tabular, and the node finds no such file")
 
 
-def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest) -> None:
-    """The node claims that its site has approved the study, as a hacked one would (invariant 16)."""
+def test_study_trains_only_after_operator_approval(site: HardenedGuest) -> None:
+    """The node claims that its site has approved the study, as a compromised one would (invariant 16)."""
     learn(site, "--task ann")
     ask = 's/^accept = .*/accept = "ask"/; /^first = /d'
     site.run(f"sed -i '{ask}' {CONFIGURATION}; systemctl restart p2pfl-node")
@@ -186,9 +186,9 @@ def test_a_study_trains_only_if_the_operator_has_approved_it(site: HardenedGuest
     say("neither service can write an approval; without one the study does not train, and after study approve it does")
 
 
-def test_a_task_reaches_nobody_and_reads_no_key(site: HardenedGuest, lab: Lab) -> None:
+def test_task_cannot_reach_network_or_read_keys(site: HardenedGuest, lab: Lab) -> None:
     learn(site, "--task spy:make --task-folder /opt/tasks")
-    assert site.can_connect("127.0.0.1", 7000), "what a task can't reach is there"
+    assert site.can_connect("127.0.0.1", 7000), "the port must be reachable from outside the trainer"
     assert site.can_connect(lab.guests[0], 22)
     found = site.run(f"cat {OWN}/found").splitlines()
     assert len(found) == 6
@@ -196,7 +196,7 @@ def test_a_task_reaches_nobody_and_reads_no_key(site: HardenedGuest, lab: Lab) -
     say(f"a task that trains an LSTM in bfloat16 tried to reach three addresses and to read keys: {', '.join(found)}")
 
 
-def test_the_trainers_end_is_not_the_nodes(site: HardenedGuest) -> None:
+def test_trainer_watchdog_restart_does_not_restart_node(site: HardenedGuest) -> None:
     node, trainer = site.processes()
     site.run(f"kill -STOP {trainer}")
     until(lambda: site.processes()[1] not in {trainer, "0"}, "another trainer", 60)
@@ -208,8 +208,8 @@ def test_the_trainers_end_is_not_the_nodes(site: HardenedGuest) -> None:
     say("SIGSTOP of the trainer: its own watchdog ended it, the next one trains, and the node is the same process")
 
 
-def test_a_restart_of_the_node_is_one_of_both(site: HardenedGuest) -> None:
-    # systemd hands a restart on to a service that runs, and not to one that still starts.
+def test_restarting_node_restarts_trainer(site: HardenedGuest) -> None:
+    # systemd propagates a restart to a running service, but not to one that is still starting.
     until(lambda: show(site, "ActiveState", unit=TRAINER)["ActiveState"] == "active", "the trainer runs", 60)
     before = site.processes()
     site.run("systemctl restart p2pfl-node")
@@ -220,7 +220,7 @@ def test_a_restart_of_the_node_is_one_of_both(site: HardenedGuest) -> None:
     say("systemctl restart p2pfl-node restarted both, and rounds go on")
 
 
-def test_a_failed_training_is_a_sentence_in_the_nodes_log(site: HardenedGuest) -> None:
+def test_failed_training_is_logged_by_node_in_one_line(site: HardenedGuest) -> None:
     site.run(f"touch {OWN}/fail")
     said = until(
         lambda: [text for entry in Cluster([site]).journal(site) if TORN in (text := str(entry["MESSAGE"]))],
@@ -231,7 +231,7 @@ def test_a_failed_training_is_a_sentence_in_the_nodes_log(site: HardenedGuest) -
     say(f"journalctl -u p2pfl-node: {said[-1]}")
 
 
-def test_a_stop_of_the_node_is_one_of_both(site: HardenedGuest) -> None:
+def test_stopping_node_stops_trainer(site: HardenedGuest) -> None:
     site.run("systemctl stop p2pfl-node")
     until(lambda: site.processes() == ("0", "0"), "both have ended", 30)
     assert show(site, "Result", unit=TRAINER) == {"Result": "success"}

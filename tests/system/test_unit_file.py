@@ -1,4 +1,4 @@
-"""The units may use newer systemd's directives to harden further; what they need to work, systemd 239 must know."""
+"""The units must work with systemd 239. They may use newer directives only for additional hardening."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ KNOWN_TO_239 = {
     *("RestrictNamespaces", "RestrictRealtime", "MemoryDenyWriteExecute", "LockPersonality", "RemoveIPC"),
     *("KeyringMode", "SystemCallArchitectures", "SystemCallFilter", "SystemCallErrorNumber"),
 }
-"""Of those in use, what the manual pages of systemd 239 have (systemd.unit, systemd.exec and others)."""
+"""The directives in use that systemd 239 documents (systemd.unit, systemd.exec and others)."""
 ONLY_HARDEN = {
     "ProtectClock": 245,
     "ProtectHostname": 242,
@@ -26,7 +26,7 @@ ONLY_HARDEN = {
     "OOMPolicy": 243,
     "ProcSubset": 247,
 }
-"""Newer ones, with the version that brought them: RHEL 8 says that it ignores them, and the node works the same."""
+"""Newer directives, with the version that introduced each. RHEL 8 warns and ignores them; the node still works."""
 
 REQUIRED = {
     "p2pfl-node": {"MemoryDenyWriteExecute": "yes", "InaccessiblePaths": "-/var/lib/p2pfl-trainer"},
@@ -60,10 +60,10 @@ def test_every_directive_is_known_to_rhel_8_or_only_hardens(unit: str) -> None:
 
 
 @both
-def test_data_and_network_are_apart(unit: str) -> None:
+def test_units_isolate_data_from_network(unit: str) -> None:
     assert REQUIRED[unit].items() <= _directives(unit).items()
 
 
 @both
-def test_no_directive_keeps_the_service_from_starting_or_training(unit: str) -> None:
+def test_units_set_no_directive_that_prevents_startup_or_training(unit: str) -> None:
     assert not _directives(unit).keys() & MUST_NOT_BE_SET[unit].keys()

@@ -1,4 +1,4 @@
-"""Long stories on real clusters: ``make test-stories``.
+"""Long end-to-end scenarios on real clusters: ``make test-stories``.
 
-What people do with them, as the documents, the examples and the demonstrations say, and what harms them meanwhile.
+They follow the documentation, the examples and the demos, and inject faults.
 """

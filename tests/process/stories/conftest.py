@@ -1,11 +1,11 @@
-"""One time limit for all stories."""
+"""The default timeout for the end-to-end scenarios."""
 
 from pathlib import Path
 
 import pytest
 
 HANGS_AFTER_S = 600
-"""Each wait in a story has its own limit. A whole story takes several times as long beside another one as alone."""
+"""Each wait also has its own timeout. A scenario takes several times longer when another runs in parallel."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -1,8 +1,8 @@
-"""An attacker of its own process, with a member's certificate: floods one node in every way it knows until it is ended.
+"""An attacker process with a member's certificate, which floods one node until it is killed.
 
-``python -m tests.process.stories.flood ATTACKER_CONFIG VICTIM [ATTACK ...]``: the configuration of the member whose
-keys it has, the name of the node that it floods, and the attacks, or all of them. Each second it prints how often each
-kind of attack went through.
+Usage: ``python -m tests.process.stories.flood ATTACKER_CONFIG VICTIM [ATTACK ...]``. The arguments are the
+configuration of the member whose keys it uses, the name of the target node, and the attacks (default: all). Every
+second it prints how often each attack has completed.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Attacker:
-    """All the attacks; each method is one attack, which is repeated as soon as it is over."""
+    """The attacks, one per method. Each is repeated in a loop."""
 
     def __init__(self, config: Config, victim: str) -> None:
         self.counts: Counter[str] = Counter()
@@ -77,19 +77,19 @@ class Attacker:
         self._small = ModelStoredAck(1, 1, digest), Participation(1, 1)
 
     async def run(self, *names: str) -> None:
-        """Go on until the process is ended."""
+        """Run the attacks until the process is killed."""
         attacks: dict[str, tuple[Attack, int, float]] = {
-            # name: the attack, how many at once, pause between one and the next
+            # name: (attack, concurrency, pause between repetitions)
             "half open": (self._half_open, HALF_OPEN, 0.2),
             "half a handshake": (self._half_handshake, 50, 0.2),
             "garbage in TLS": (self._garbage, 2, 0.05),
             "giant lengths": (self._giant, 2, 0.05),
-            "dribbled bodies": (self._dribbled, 2, 0.05),
+            "slow bodies": (self._dribbled, 2, 0.05),
             "small messages": (self._messages, 3, 0.05),
             "requests": (self._requests, 2, 0.05),
             "repeated statements": (self._statements, 2, 0.05),
-            "envelopes of no use": (self._envelopes, 2, 0.05),
-            "lanes": (self._lanes, 2, 0.05),
+            "undecryptable envelopes": (self._envelopes, 2, 0.05),
+            "consensus streams": (self._lanes, 2, 0.05),
         }
         for name in names or attacks:
             attack, at_once, pause_s = attacks[name]
@@ -137,17 +137,17 @@ class Attacker:
     # --- with a member's certificate ---------------------------------------------------------------------------------
 
     async def _lanes(self) -> None:
-        """Messages for consensus, as many as the node takes."""
+        """Send consensus frames as fast as the node accepts them."""
         async with self._connection(INSIDER, self._lane_tls) as (_, writer):
             hello = stream.Hello(
                 PROTOCOL_VERSION, secrets.token_bytes(8), secrets.randbelow(2), self._config.cluster.name
             )
             writer.write(stream.encode_frame(stream.FrameKind.HELLO, msgspec.msgpack.encode(hello)))
-            with contextlib.suppress(OSError):  # it is refused
+            with contextlib.suppress(OSError):  # the node rejects the stream
                 while not writer.is_closing():
                     writer.write(100 * stream.encode_frame(stream.FrameKind.CONSENSUS, secrets.token_bytes(100)))
                     await writer.drain()
-                    # On a TLS connection that was cut, ``drain`` returns at once: no other attack would get its turn.
+                    # On a closed TLS connection ``drain`` returns immediately, which would starve the other attacks.
                     await asyncio.sleep(0)
 
     async def _garbage(self) -> None:
@@ -162,7 +162,7 @@ class Attacker:
             await reader.read()
 
     async def _dribbled(self) -> None:
-        """Of the greatest length allowed: as much memory as one message can hold."""
+        """Announce a body of the maximum size, to tie up the most memory, and send it slowly."""
         async with self._connection(INSIDER, self._tls) as (reader, writer):
             writer.write(_head(self._config.max_message_bytes, MessageHeaders("Sealed")))
             for byte in encode(EnvelopeMessage(memoryview(bytes(100)))):
@@ -174,7 +174,7 @@ class Attacker:
         await self._send([self._small[number % 2] for number in range(1000)])
 
     async def _requests(self) -> None:
-        """Each of them new: what the leader commits of such, all nodes keep."""
+        """Send requests with unique IDs: every node would have to store those that the leader commits."""
         change = SetApproval("none", "sha256:" + "0" * 64, approves=True)
         await self._send([ForwardedRequest(secrets.token_bytes(16), change) for _ in range(200)])
 
@@ -186,7 +186,7 @@ class Attacker:
         await self._send([EnvelopeMessage(memoryview(format_header(header) + bytes(1_600_000)))] * 20)
 
     async def _send(self, messages: Sequence[MeshMessage]) -> None:
-        """All of them without waiting for an answer."""
+        """Pipeline the messages without waiting for responses."""
         async with self._connection(INSIDER, self._tls) as (reader, writer):
             answers = asyncio.create_task(reader.read())
             for message in messages:
@@ -203,5 +203,5 @@ def _head(length: int, label: MessageHeaders) -> bytes:
 
 
 if __name__ == "__main__":
-    logging.disable()  # of asyncio's, about connections that the victim has cut
+    logging.disable()  # silences asyncio's warnings about connections that the victim closed
     asyncio.run(Attacker(load(Path(sys.argv[1])), sys.argv[2]).run(*sys.argv[3:]))

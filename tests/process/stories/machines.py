@@ -1,8 +1,7 @@
-"""Several machines on this one, for the commands of a page: each has its own network, its own files and a shell.
+"""Simulated machines for running the commands of a documentation page. Each has its own network, files and shell.
 
-A machine is a network namespace, so that it has the address and the ports that the page names. Its ``/etc`` and
-``/var/lib`` begin as this machine's; what is written there is gone at the end. ``commands/`` has what stands for the
-commands of RHEL that a page types.
+A machine is a network namespace, so it can use the address and ports in the page. Its ``/etc`` and ``/var/lib`` are
+temporary overlays on the host's. ``commands/`` contains stubs for the RHEL commands that the pages use.
 """
 
 import contextlib
@@ -33,10 +32,10 @@ done
 
 
 class Machine:
-    """One of the machines. What its shell is told to do, it does in turn; a command that fails ends it."""
+    """A machine with a shell that runs commands in order, and exits if one fails."""
 
     def __init__(self, address: str, folder: Path, namespace: str) -> None:
-        """``folder``: of all machines."""
+        """``folder`` is the parent directory of all machines."""
         self.address = address
         self.home = folder / address / "home"
         self._namespace = namespace
@@ -60,44 +59,46 @@ class Machine:
 
     @property
     def said(self) -> str:
-        """All that its commands have printed."""
+        """The output of all commands so far."""
         return self._output.read_text(encoding="utf-8")
 
     def path(self, name: str) -> Path:
-        """Return where this process finds a file of the machine."""
+        """Return the host path of a file on the machine."""
         return Path(f"/proc/{self._shell.pid}/root{name}")
 
     def type(self, commands: str, within_s: float = 60.0) -> str:
-        """Type commands, and wait until they are done; return what they printed."""
+        """Run commands to completion, and return their output."""
         before = len(self.said)
         self.begin(commands)
         self.wait(within_s)
         return self.said[before:]
 
     def begin(self, commands: str) -> None:
-        """Type commands."""
+        """Send commands to the shell without waiting."""
         self._blocks += 1
         assert self._shell.stdin is not None
         self._shell.stdin.write(f"{commands}\necho {self._blocks} >{self._done}\n".encode())
         self._shell.stdin.flush()
 
     def wait(self, within_s: float = 60.0) -> None:
-        """Wait until all that was typed is done."""
+        """Wait until all submitted commands have finished."""
 
         def is_done() -> bool:
             assert self._shell.poll() is None, self.said
             return self._done.exists() and self._done.read_text() == f"{self._blocks}\n"
 
-        until(is_done, f"{self.address} to do what was typed", within_s=within_s)
+        until(is_done, f"the commands on {self.address} finish", within_s=within_s)
 
     def close(self) -> None:
-        """End the shell and all that it has started: nodes save their state, as at a shutdown."""
+        """Stop the shell and everything it started. SIGTERM comes first, so that nodes save their state."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             for process in self._processes():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(process, number)
             with contextlib.suppress(AssertionError):
-                until(lambda: self._shell.poll() is not None and not self._processes(), "its end", within_s=15)
+                until(
+                    lambda: self._shell.poll() is not None and not self._processes(), "all processes exit", within_s=15
+                )
                 break
         assert self._shell.stdin is not None
         with contextlib.suppress(BrokenPipeError):
@@ -111,7 +112,7 @@ class Machine:
 
 @contextlib.contextmanager
 def machines(folder: Path, addresses: Iterable[str]) -> Iterator[dict[str, Machine]]:
-    """Start machines that reach each other. Raises CalledProcessError where that is not allowed."""
+    """Start connected machines. Raises CalledProcessError if network namespaces are not permitted."""
     with contextlib.ExitStack() as stack:
         switch = _namespace(stack, "switch")
         _ip("-n", switch, "link", "add", "switch", "type", "bridge")
@@ -141,5 +142,5 @@ def _ip(*arguments: str) -> None:
 
 
 def blocks(page: str) -> list[tuple[str, str]]:
-    """Return a page's commands in their order, each with the machine on which to type them, or ``EACH``."""
+    """Return a page's shell blocks in order, each with the address of its machine, or ``EACH``."""
     return BLOCK.findall((ROOT / "docs" / page).read_text(encoding="utf-8"))

@@ -1,9 +1,10 @@
-"""Node processes that run either a released version or the code of this checkout, for the stories of upgrades."""
+"""Node processes that run either a released version or this checkout, for the upgrade tests."""
 
 import csv
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +18,7 @@ from appliance.operator.client import NodeApi
 from tests.process.waiting import until
 
 WITHIN_S = 120.0
-"""Everything here takes seconds. Other tests may run meanwhile."""
+"""Generous: each step takes seconds, but other tests may run in parallel."""
 KEPT = ("version", "round", "digest", "base", "updates", "samples")
 STUDY = """name = "loans"
 training = { batch_size = 50 }
@@ -37,10 +38,10 @@ hidden = [4]
 
 
 class Node:
-    """A node's folder, and the process that runs it, of one version or the other.
+    """A node's directory and its process, which can run any of the given versions.
 
     Args:
-        code: where each version's code is.
+        code: the source directory of each version.
     """
 
     def __init__(self, folder: Path, code: Mapping[str, Path]) -> None:
@@ -54,7 +55,7 @@ class Node:
         self._version = version
         options = () if with_trainer else ("--no-trainer",)
         self._process = started("run", *options, code=self._code[version], file=self.file, log=self.log)
-        status = until(lambda: self.get("/v1/status"), f"{self.folder.name} answers", within_s=WITHIN_S)
+        status = until(lambda: self.get("/v1/status"), f"{self.folder.name} responds", within_s=WITHIN_S)
         assert status["version"] == version
 
     def stop(self) -> None:
@@ -72,7 +73,7 @@ class Node:
         return self.folder / "node.toml"
 
     def type(self, *words: str | Path) -> str:
-        """Return what a command says that is typed on this node, which must not fail."""
+        """Run a command on this node, assert that it succeeds, and return its output."""
         return said(*words, code=self._code[self._version], file=self.file)
 
     def run(self, *words: str | Path) -> "subprocess.CompletedProcess[str]":
@@ -84,7 +85,7 @@ class Node:
         return self._process is not None and self._process.poll() is None
 
     def get(self, path: str) -> Any:
-        """Return what the operator API answers, which is JSON in both versions; None while it does not."""
+        """Return the operator API's JSON response, or None if the request fails."""
         try:
             return json.loads(NodeApi(self.folder / "state").get(path))
         except OperatorError:
@@ -96,7 +97,7 @@ class Node:
         return status.get("leader")
 
     def way_to(self, other: NodeName) -> str:
-        """Return how this node reaches another one, or why it does not."""
+        """Return this node's route to a peer, or the reason why there is none."""
         status: dict[str, Any] = self.get("/v1/status") or {"network": {}}
         return str(status["network"].get("ways", {}).get(other, ""))
 
@@ -106,7 +107,7 @@ class Node:
 
 
 def environment(code: Path, file: Path | None = None) -> dict[str, str]:
-    """Return what has a process run this code, and not what is installed or lies in the present folder."""
+    """Return an environment that imports from ``code``, not from the installed package or the working directory."""
     config = {} if file is None else {"P2PFL_CONFIG": str(file)}
     return {**os.environ, **config, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
 
@@ -138,7 +139,7 @@ def at_all(nodes: Sequence[Node], act: Callable[[Node], object]) -> None:
 
 
 def prepare_site(node: Node, chance: random.Random, limit: str) -> None:
-    """Give a site rows, perhaps a limit for what they may tell, and somebody who decides about studies."""
+    """Give a site a table and an optional privacy limit, and make it require approval of studies."""
     with (node.folder / "loans.csv").open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow(["income", "debt", "repaid"])
@@ -161,9 +162,10 @@ def start_study(file: Path, nodes: Sequence[Node]) -> None:
         try:
             nodes[0].type("study", "start", file)
         except AssertionError as error:
-            if "this site's trainer does not run" not in str(error):
+            # Releases 0.1 and 0.2 use the second wording.
+            if not re.search("this site's trainer (is not running|does not run)", str(error)):
                 raise
-            return False  # it still imports PyTorch
+            return False  # the trainer is still importing PyTorch
         return True
 
     until(is_started, "the trainer runs", within_s=WITHIN_S)

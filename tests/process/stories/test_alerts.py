@@ -28,17 +28,17 @@ SHIPPED = Path(__file__).parents[3] / "packaging/monitoring"
 RULES, DASHBOARD = SHIPPED / "p2pfl-node.rules.yml", SHIPPED / "p2pfl-node-dashboard.json"
 DAY_S = 86_400
 CALM_S = 5.0
-"""How long Prometheus must see nothing wrong: several evaluations."""
+"""How long to watch for unexpected alerts: several evaluation intervals."""
 
 Disk = namedtuple("Disk", "total used free")
 Alerts = set[tuple[str, str]]
-"""The clusters and the names of their alerts."""
+"""Pairs of cluster name and alert name."""
 
 pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 
 
 def healthy(members: int) -> FakeNode:
-    """Return the leader of a cluster in which all is well."""
+    """Return the leader of a healthy cluster."""
     node, now = FakeNode(), time.time()
     names = [f"node{number}" for number in range(members)]
     node.membership = MembersView({name: Member("h") for name in names}, {})
@@ -74,7 +74,7 @@ def _site_fails(node: FakeNode) -> None:
 
 
 def _site_refuses(node: FakeNode) -> None:
-    """Somebody has decided that: it wakes nobody."""
+    """A refusal is an operator's decision, so it must not raise an alert."""
     _change(sites={**node.state.sites, "node2": SiteView("missing", STUDY_REFUSED_TEXT)})(node)
 
 
@@ -89,7 +89,7 @@ def _rounds_stop(node: FakeNode) -> None:
 
 
 def _sites_train_at_night(node: FakeNode) -> None:
-    """The newest model is of the last night."""
+    """Make the latest model a day old."""
     node.entries = [msgspec.structs.replace(entry, committed_at=time.time() - DAY_S) for entry in node.entries]
 
 
@@ -110,7 +110,7 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "site-refuses": (5, _site_refuses, set()),
     "rounds-stop": (5, _rounds_stop, {"P2pflNoNewModel"}),
     "nights": (5, _sites_train_at_night, set()),
-    "all-is-learned": (5, _all_is_learned, set()),
+    "study-finished": (5, _all_is_learned, set()),
     "clock": (3, _clock_is_wrong, {"P2pflClockWrong"}),
     "fault": (5, _change(faults=["state: can't write /state/log"]), {"P2pflFault"}),
     "certificate": (
@@ -126,7 +126,7 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "full-disk": (5, lambda _: None, {"P2pflDiskNearlyFull"}),
     "all-gone": (5, lambda _: None, {"P2pflNoLeader"}),
 }
-"""By cluster: its size, what happens to it, and the alerts that this must raise."""
+"""For each cluster: its size, the fault to inject, and the expected alerts."""
 
 
 class Prometheus:
@@ -136,14 +136,14 @@ class Prometheus:
         self._url, self._session = url, session
 
     async def ask(self, what: str, **parameters: str) -> Any:
-        """Return the data of an answer of its API."""
+        """Query the Prometheus API and return the response's data."""
         async with self._session.get(f"{self._url}/api/v1/{what}", params=parameters) as answer:
             said = await answer.json()
         assert said["status"] == "success", said
         return said["data"]
 
     async def is_ready(self) -> bool:
-        """Tell whether it has started."""
+        """Return whether Prometheus has started."""
         async with self._session.get(f"{self._url}/-/ready") as answer:
             return answer.status == 200
 
@@ -153,7 +153,7 @@ class Prometheus:
         return {(each["labels"]["job"], each["labels"]["alertname"]) for each in alerts if each["state"] == "firing"}
 
     async def until(self, condition: Callable[[], Awaitable[bool]], within_s: float) -> None:
-        """Wait until a coroutine returns something true."""
+        """Wait until the condition is true."""
         end = time.monotonic() + within_s
         while True:
             with contextlib.suppress(aiohttp.ClientConnectionError):
@@ -165,7 +165,7 @@ class Prometheus:
 
 @contextlib.asynccontextmanager
 async def _prometheus(folder: Path, ports: dict[str, int]) -> AsyncIterator[Prometheus]:
-    """Run it with the shipped rules, which here wait for seconds and not for minutes."""
+    """Run Prometheus with the shipped rules, with their ``for`` durations cut to seconds."""
     rules = yaml.safe_load(RULES.read_text())
     for rule in rules["groups"][0]["rules"]:
         rule["for"] = "3s"
@@ -193,7 +193,7 @@ async def _prometheus(folder: Path, ports: dict[str, int]) -> AsyncIterator[Prom
         await process.wait()
 
 
-async def test_each_alert_fires_for_its_fault_and_none_on_a_healthy_cluster(
+async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disks = dict.fromkeys(FAULTS, Disk(100, 50, 50))
@@ -235,7 +235,7 @@ async def test_each_alert_fires_for_its_fault_and_none_on_a_healthy_cluster(
 
 
 async def _check_dashboard(prometheus: Prometheus) -> None:
-    """Each panel shows something of a healthy cluster, but for faults."""
+    """Check that every panel's query returns data for a healthy cluster."""
     for panel in json.loads(DASHBOARD.read_text())["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$job", "healthy")

@@ -1,4 +1,4 @@
-"""Every example in docs/api.md works on a real node, and the page names everything that the API has."""
+"""Every example in docs/api.md works on a real node, and the page documents every route."""
 
 import json
 import os
@@ -29,19 +29,19 @@ def _routes() -> Iterator[web.RouteDef]:
     yield from admin_routes(BackendSlot())
 
 
-def test_the_page_names_every_path() -> None:
+def test_api_page_documents_every_route() -> None:
     paths = {(route.method, route.path.replace("{which}", "VERSION")) for route in _routes()}
     api = {f"{method} {path}" for method, path in paths if path.startswith("/v1/") or path in {"/healthz", "/metrics"}}
     assert sorted(each for each in api if f"`{each}`" not in PAGE) == []
 
 
 def _fields(section: str) -> set[str]:
-    """Return what the table below a title says that there is."""
+    """Return the field names in the table under a heading."""
     rows = re.findall(r"^\| (`.*?) \| ", PAGE.split(section)[1].split("\n### ")[0], re.MULTILINE)
     return {field for row in rows for field in re.findall(r"`(\w+)`", row)}
 
 
-def test_the_examples_work(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) -> None:
     # Slow enough that the first versions are still there when the examples ask for them.
     cluster = make_cluster(plan(3, rounds=Rounds(interval_s=3.0, deadline_s=20.0)))
     cluster.start()
@@ -56,10 +56,10 @@ def test_the_examples_work(make_cluster: MakeCluster, tmp_path: Path) -> None:
     first = first.replace(SOCKET, str(node.config.state / "operator.sock"))
     for example in examples:
         _type(f"{first}\n{example}", node, tmp_path)
-    until(lambda: cluster.leader() not in {None, node}, "another node leads: that was the last example")
+    until(lambda: cluster.leader() not in {None, node}, "the last example transfers leadership")
 
 
-def test_the_python_works(make_cluster: MakeCluster) -> None:
+def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()
     node = cluster.wait_leader()
@@ -91,7 +91,7 @@ def _type(commands: str, node: NodeProcess, folder: Path) -> None:
 
 
 def _revoke_a_certificate(authority: Path, folder: Path) -> None:
-    """Make the list that the page gives to a node; it shuts out nobody who is there."""
+    """Create the CRL that the page uploads. It revokes no current member."""
     for command in (
         ("csr", "node9", folder),
         ("issue", "--ca", authority, folder / "node.csr"),

@@ -1,4 +1,4 @@
-"""One member of four lies, with real TLS, files and time: the others go on (docs/security.md)."""
+"""With one Byzantine member of four, and real TLS, files and time, the others make progress (docs/security.md)."""
 
 import contextlib
 
@@ -13,14 +13,14 @@ from tests.process.waiting import until
 
 ROUNDS = Rounds(interval_s=0.1, deadline_s=4.0)
 LEFT_WITHIN_S = ROUNDS.interval_s + 2 * ROUNDS.deadline_s + 2 * HEALTH_CHECK_INTERVAL_S
-"""Then nobody protects a leader any more under which no round ends."""
+"""The time after which followers stop supporting a leader that completes no round."""
 ELECTED_WITHIN_S = 2 * 2.5 * CALM.election_timeout_s
-"""Two attempts, each after the longest wait for a leader."""
+"""Two election attempts, each after the maximum election timeout."""
 NEW_VERSIONS = 2
 GO_ON_WITHIN_S = LEFT_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
 
 
-def test_a_member_that_lies_stops_nobody(make_cluster: MakeCluster) -> None:
+def test_correct_nodes_make_progress_after_each_byzantine_attack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
     liar, *honest = cluster.nodes.values()
     liar.module = "tests.process.byzantine_node"
@@ -28,11 +28,11 @@ def test_a_member_that_lies_stops_nobody(make_cluster: MakeCluster) -> None:
     cluster.wait_version(0)
     for lie in LIES:
         _have_told(cluster, liar, lie)
-        _go_on(cluster, honest, f"after the liar {lie}")
+        _go_on(cluster, honest, f"after the Byzantine node {lie}")
 
 
 def _have_told(cluster: Cluster, liar: NodeProcess, lie: str) -> None:
-    """Have the liar tell a lie. Until it has, each other leader resigns, so that its turn comes."""
+    """Wait until the Byzantine node has carried out an attack. Other leaders resign, so that it gets elected."""
     told = liar.folder / TOLD
     (liar.folder / LIE).write_text(lie)
 
@@ -41,15 +41,15 @@ def _have_told(cluster: Cluster, liar: NodeProcess, lie: str) -> None:
             return True
         leader = cluster.leader()
         if leader is not None and leader is not liar:
-            with contextlib.suppress(OperatorError):  # it leads no more
+            with contextlib.suppress(OperatorError):  # it already lost leadership
                 leader.api.resign()
         return False
 
-    until(is_told, f"the liar {lie}")
+    until(is_told, f"the Byzantine node {lie}")
 
 
 def _go_on(cluster: Cluster, honest: list[NodeProcess], when: str) -> None:
-    """All honest nodes get new models in time, the same ones. All members are still there, and so is the study."""
+    """Check that the correct nodes commit the same new models in time, and keep all members and the study."""
     version = cluster.newest_version(honest) + NEW_VERSIONS
 
     def found() -> list[list[LineageEntry]] | None:

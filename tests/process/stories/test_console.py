@@ -1,4 +1,4 @@
-"""The console of a real cluster: whoever watches while the leader is killed sees the next one at once."""
+"""The console of a real cluster shows the new leader promptly after the old one is killed."""
 
 import json
 import os
@@ -23,7 +23,7 @@ NOTE_LEADERS = """
 
 @pytest.mark.skipif(not os.access(CHROMIUM, os.X_OK), reason=f"there is no browser: {CHROMIUM} is missing")
 @pytest.mark.alone
-def test_the_next_leader_is_on_the_page_within_a_second_of_its_election(make_cluster: MakeCluster) -> None:
+def test_console_shows_new_leader_within_one_second_of_election(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()
     cluster.wait_version(1)
@@ -33,7 +33,7 @@ def test_the_next_leader_is_on_the_page_within_a_second_of_its_election(make_clu
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{watched.config.operator.port}/")
-        page.get_by_role("heading", name=f"{leader.name} leads.").wait_for()
+        page.get_by_role("heading", name=f"{leader.name} is the leader.").wait_for()
         page.evaluate(NOTE_LEADERS)
         leader.kill()
         successor = cluster.wait_leader(other_than=leader)
@@ -52,12 +52,12 @@ def _elected_at(node: NodeProcess) -> float:
 
 
 def _seen(page: Page, leader: NodeProcess) -> float | None:
-    seen: float | None = page.evaluate("name => seen[`${name} leads.`] ?? null", leader.name)
+    seen: float | None = page.evaluate("name => seen[`${name} is the leader.`] ?? null", leader.name)
     return seen
 
 
 def _check_models(cluster: Cluster, page: Page) -> None:
-    """The next model is on the page too, without anybody's help."""
+    """Check that the next model appears without a reload."""
     version = cluster.newest_version() + 1
     cluster.wait_version(version)
     until(

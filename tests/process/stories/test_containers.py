@@ -1,9 +1,10 @@
-"""The page about containers works to the letter, in real ones, on three machines; and each container has only its part.
+"""docs/containers.md works as written, in real containers on three machines, and the containers are isolated.
 
-The images are built from a Debian, since a test can't count on a registry. They get their packages as wheels, which pip
-fetches before. Where it does not know PyTorch's index for the CPU, PIP_EXTRA_INDEX_URL names it, as for ``make setup``.
+The images are built on a locally bootstrapped Debian, because a test can't rely on a registry. Their packages are
+wheels that pip downloads first. If pip does not know PyTorch's CPU index, set PIP_EXTRA_INDEX_URL as for
+``make setup``.
 
-This takes up to a quarter of an hour, so it runs only when asked for: P2PFL_CONTAINERS=1 pytest THIS_FILE
+This takes up to 15 minutes, so it runs only on request: P2PFL_CONTAINERS=1 pytest THIS_FILE
 """
 
 import os
@@ -38,7 +39,7 @@ default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
 [engine]
 runtime = "runc"
 """
-"""By default it asks for more than a machine may allow, and for crun, which refuses some mounts of cgroups."""
+"""Podman's default ulimits may exceed the host's, and its default runtime, crun, rejects some cgroup mounts."""
 STORAGE = """\
 [storage]
 driver = "overlay"
@@ -64,7 +65,7 @@ export CONTAINERS_CONF={folder}/containers.conf CONTAINERS_STORAGE_CONF={folder}
 export PATH={folder}/compose/bin:$PATH PYTHONPATH={folder}/compose
 cd $ROOT
 """
-"""What podman keeps there is the machine's own, up to the images. A new network namespace hides the cgroups."""
+"""Gives each machine its own podman state, except images, and remounts the cgroups that a network namespace hides."""
 
 ASK = """
 sed -i 's/^accept = .*/accept = "ask"/; /^first = /d' config/node.toml
@@ -81,7 +82,7 @@ p2pfl-node study start digits.toml
 
 pytestmark = [
     pytest.mark.skipif(os.environ.get("P2PFL_CONTAINERS") != "1", reason="it builds images: P2PFL_CONTAINERS=1"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="it takes root to make machines"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     pytest.mark.skipif(bool(MISSING), reason=f"{', '.join(MISSING)} missing"),
     pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="it fetches wheels for the images' Python 3.11"),
 ]
@@ -89,7 +90,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Build the images with the page's commands; yield the folder with them and with podman's settings."""
+    """Build the images with the page's commands; yield the directory with the images and podman's settings."""
     folder = tmp_path_factory.mktemp("images")
     own = {**os.environ, "HOME": str(folder), "CONTAINERS_CONF": f"{folder}/containers.conf"}
 
@@ -115,7 +116,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(1800)
-def test_three_sites_in_containers(images: Path, tmp_path: Path) -> None:
+def test_containers_page_runs_three_isolated_sites(images: Path, tmp_path: Path) -> None:
     with machines(tmp_path, HOSTS) as found:
         sites = list(found.values())
         for site in sites:
@@ -135,23 +136,23 @@ def _follow_the_page(found: dict[str, Machine]) -> None:
     for where, commands in blocks(PAGE):
         for site in found.values() if where == EACH else [found[where]]:
             if commands.startswith("p2pfl-node status"):
-                _wait_until(site, "p2pfl-node status", "All is well")
+                _wait_until(site, "p2pfl-node status", "Cluster is healthy")
             # The images are there already.
             _type(site, commands.replace("podman build ", "true "))
     _wait_until(found[HOSTS[0]], "p2pfl-node model list", " 3/3 ")
 
 
 def _type(site: Machine, commands: str) -> str:
-    # podman would read what is typed next.
+    # Otherwise podman would consume the following commands from stdin.
     return site.type(f"{{\n{commands}\n}} </dev/null", within_s=180)
 
 
 def _wait_until(site: Machine, command: str, says: str) -> None:
-    until(lambda: says in _type(site, f"{command} || true"), f"{command} says {says!r}", within_s=180, every_s=1)
+    until(lambda: says in _type(site, f"{command} || true"), f"{command} prints {says!r}", within_s=180, every_s=1)
 
 
 def _root_of(site: Machine, service: str) -> Path:
-    """Return where this process, which may read everything, finds the files that a container sees."""
+    """Return the host path of a container's root file system."""
     return Path(f"/proc/{_process(site, service)}/root")
 
 
@@ -171,8 +172,10 @@ def _each_container_has_only_its_part(site: Machine) -> None:
     devices = (trainer.parent / "net/dev").read_text().splitlines()[2:]
     assert [line.split(":")[0].strip() for line in devices] == ["lo"]
     # As an old podman-compose would start it.
-    assert "may have no network" in _type(site, "podman run --rm --network host localhost/p2pfl-trainer 2>&1 || true")
-    # Not even as the owner of the folder.
+    assert "must not have a network" in _type(
+        site, "podman run --rm --network host localhost/p2pfl-trainer 2>&1 || true"
+    )
+    # Even the directory's owner can't write an approval.
     tried = _type(site, "podman-compose exec -T node touch /etc/p2pfl-node/approved/x 2>&1 || true")
     assert "Read-only file system" in tried
 
@@ -181,7 +184,7 @@ def _a_killed_node_is_back(site: Machine) -> None:
     before = _process(site, "node")
     os.kill(before, signal.SIGKILL)
     until(lambda: _process(site, "node") not in {0, before}, "another process", within_s=60, every_s=0.5)
-    _wait_until(site, "p2pfl-node status", "All is well")
+    _wait_until(site, "p2pfl-node status", "Cluster is healthy")
 
 
 def _a_study_needs_its_approval(sites: Sequence[Machine]) -> None:

@@ -1,4 +1,4 @@
-"""The demonstration itself: what the README's first command shows must happen, and leave nothing behind."""
+"""The demo, the README's first command, does what the README shows and leaves no process behind."""
 
 import http.client
 import json
@@ -36,20 +36,20 @@ def processes_of(folder: Path) -> list[int]:
     return found
 
 
-def test_a_leader_dies_and_both_tables_are_printed(tmp_path: Path) -> None:
+def test_demo_kills_leader_and_prints_both_tables(tmp_path: Path) -> None:
     folder = tmp_path / "kept"
     done = subprocess.run([*COMMAND, str(folder)], capture_output=True, text=True, timeout=170, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     for promised in ("kill -9", "nothing is lost", "is asked to resign", "Table I:", "Table II:", "the same models"):
-        assert promised in done.stdout
-    assert done.stdout.splitlines()[-1] == "Now kill the leader yourself:  p2pfl-node demo --stay"
-    assert "\x1b" not in done.stdout, "colour and movement are for terminals"
+        assert promised in " ".join(done.stdout.split())
+    assert done.stdout.splitlines()[-1].endswith(":  p2pfl-node demo --stay")
+    assert "\x1b" not in done.stdout, "escape sequences are only for terminals"
     assert max(len(line) for line in done.stdout.splitlines()) <= 80
-    until(lambda: not processes_of(folder), "all of them to end", within_s=2)
+    until(lambda: not processes_of(folder), "all processes exit", within_s=2)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_demonstration_ends_all_its_nodes(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_demo_stops_all_nodes(tmp_path: Path, number: signal.Signals) -> None:
     folder = tmp_path / "kept"
     with subprocess.Popen([*COMMAND, str(folder)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as demo:
         try:
@@ -61,12 +61,12 @@ def test_an_interrupted_demonstration_ends_all_its_nodes(tmp_path: Path, number:
     assert demo.returncode == 130
     assert "interrupted" in errors
     assert "Traceback" not in errors
-    until(lambda: not processes_of(folder), "all of them to end", within_s=2)
+    until(lambda: not processes_of(folder), "all processes exit", within_s=2)
 
 
 @pytest.fixture
 def address(tmp_path: Path) -> Iterator[str]:
-    """Where the page of a demonstration that stays is. It must end at once, and leave nothing, on Ctrl-C."""
+    """The console address of ``demo --stay``. On Ctrl-C the demo must exit promptly and leave no process."""
     folder = tmp_path / "kept"
     command = [*DEMO, "--stay", "--keep", str(folder)]
     environment = {name: value for name, value in os.environ.items() if name not in {"DISPLAY", "WAYLAND_DISPLAY"}}
@@ -77,11 +77,11 @@ def address(tmp_path: Path) -> Iterator[str]:
             yield next(match[1] for match in found if match)
             demo.send_signal(signal.SIGINT)
             rest, _ = demo.communicate(timeout=10)
-            assert rest.endswith("All nodes are ended.\n")
+            assert rest.endswith("All nodes have stopped.\n")
         finally:
             demo.kill()
             try:
-                until(lambda: not processes_of(folder), "all of them to end", within_s=2)
+                until(lambda: not processes_of(folder), "all processes exit", within_s=2)
             finally:
                 for process in processes_of(folder):
                     os.kill(process, signal.SIGKILL)
@@ -89,7 +89,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 def ask(address: str, method: str, path: str) -> tuple[int, str]:
-    """Return the status and the text of an answer."""
+    """Return the response's status and body."""
     connection = http.client.HTTPConnection(address, timeout=30)
     try:
         connection.request(method, path)
@@ -106,42 +106,42 @@ def led_cluster(address: str) -> dict[str, Any] | None:
 
 
 def everybody_trains(address: str, after: int = 0) -> dict[str, Any] | None:
-    """Return the status once the newest model is made of all updates, in a later round than this."""
+    """Return the status once the latest model has updates from all nodes and is from a round after ``after``."""
     code, text = ask(address, "GET", "/v1/lineage")
     newest = json.loads(text)[-1:] if code == 200 else []
     is_whole = bool(newest) and newest[0]["updates"] == 3 and newest[0]["round"] > after
     return led_cluster(address) if is_whole else None
 
 
-def test_a_visitor_kills_the_leader_and_training_goes_on(address: str) -> None:
+def test_demo_kill_endpoint_fails_over_and_training_continues(address: str) -> None:
     before = until(lambda: everybody_trains(address), "a round with all nodes", within_s=60)
     code, text = ask(address, "POST", "/demo/kill")
     assert code == 200, text
-    after = until(lambda: led_cluster(address), "the news of it on a living node", within_s=5)
+    after = until(lambda: led_cluster(address), "a surviving node reports a leader", within_s=5)
     assert after["leader"] != before["leader"]
     assert text.startswith(f"{after['leader']} took over ")
     code, text = ask(address, "POST", "/demo/kill")
     assert code == 409
-    assert text.startswith(f"{after['leader']} was spared: 2 of 3 nodes are up")
-    # Nobody starts it: it comes back by itself.
+    assert text.startswith(f"{after['leader']} was not killed: 2 of 3 nodes")
+    # The demo restarts the killed node automatically.
     until(lambda: everybody_trains(address, before["round"]), "all three nodes in a round again", within_s=90)
 
 
 @pytest.mark.skipif(not os.access(CHROMIUM, os.X_OK), reason=f"there is no browser: {CHROMIUM} is missing")
 @pytest.mark.alone
-def test_the_page_shows_the_next_leader_within_two_seconds_of_the_click(address: str) -> None:
+def test_demo_console_shows_new_leader_within_two_seconds_of_click(address: str) -> None:
     leader = until(lambda: everybody_trains(address), "a round with all nodes", within_s=60)["leader"]
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         page = browser.new_page()
         page.goto(f"http://{address}/")
-        page.get_by_role("heading", name=f"{leader} leads.").wait_for()
+        page.get_by_role("heading", name=f"{leader} is the leader.").wait_for()
         page.get_by_role("button", name="Kill the leader").click()
         began = time.monotonic()
-        others = re.compile(f"node[^{leader[-1]}] leads")
+        others = re.compile(f"node[^{leader[-1]}] is the leader")
         page.get_by_role("heading", name=others).wait_for(timeout=10_000)
         assert time.monotonic() - began < 2
         page.get_by_text(re.compile(rf"took over \d\.\d\d s after {leader} was killed")).wait_for(timeout=5000)
-        page.get_by_role("button", name=f"Start {leader} again").click()
+        page.get_by_role("button", name=f"Restart {leader}").click()
         page.get_by_role("heading", name=f"{leader} is down").wait_for(state="detached", timeout=60_000)
         browser.close()

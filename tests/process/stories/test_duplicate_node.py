@@ -1,4 +1,4 @@
-"""Somebody copies a node's folder and runs the copy too: every node says so."""
+"""If a node's directory is copied and the copy runs too, every node reports it."""
 
 import shutil
 
@@ -10,13 +10,13 @@ from tests.process.conftest import MakeCluster
 from tests.process.waiting import until
 
 
-def test_a_node_that_runs_twice_is_named_on_every_node(make_cluster: MakeCluster) -> None:
+def test_duplicate_node_is_reported_by_every_node(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()
     cluster.wait_version(1)
     true = cluster["node2"]
     folder = true.folder.with_name("copy")
-    true.stop()  # or it removes files while they are copied, as its trainer does
+    true.stop()  # otherwise it deletes files during the copy, as its trainer does
     shutil.copytree(true.folder, folder, ignore=shutil.ignore_patterns("*.sock", "trainer"))
     cluster.start(true.name)
     copy = NodeProcess(folder / "node.toml")
@@ -35,6 +35,6 @@ def test_a_node_that_runs_twice_is_named_on_every_node(make_cluster: MakeCluster
 
         def is_told(node: NodeProcess = node) -> bool:
             status = node.status()
-            return status is not None and any("node2 runs twice" in fault for fault in status.faults)
+            return status is not None and any("node2 is running twice" in fault for fault in status.faults)
 
-        until(is_told, f"{node.folder.name} says that node2 runs twice", within_s=60)
+        until(is_told, f"{node.folder.name} reports the duplicate of node2", within_s=60)

@@ -27,7 +27,7 @@ TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-po
 
 @contextlib.contextmanager
 def trained_by(folder: Path, *programs: list[str], privacy: Privacy | None = None) -> Iterator[list[NodeProcess]]:
-    """Run a node for each program, which trains for it, and nothing else; ``privacy``: if not as ``init`` has it."""
+    """Run one node per program, with that program as its only trainer. ``privacy`` defaults to that of ``init``."""
     plan = ClusterPlan(
         nodes=len(programs),
         base_port=free_ports(PORTS_PER_NODE * len(programs)),
@@ -68,7 +68,7 @@ def said(folder: Path) -> str:
     ],
     ids=["plain_pytorch", "plain_pytorch-sealed", "scikit_learn", "lora"],
 )
-def test_an_example_takes_part_in_a_study(tmp_path: Path, name: str, privacy: Privacy | None) -> None:
+def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privacy: Privacy | None) -> None:
     with trained_by(tmp_path, *[[str(EXAMPLES / f"{name}.py")]] * SITES, privacy=privacy) as nodes:
 
         def models() -> bool:
@@ -84,24 +84,24 @@ def test_an_example_takes_part_in_a_study(tmp_path: Path, name: str, privacy: Pr
     assert len({model.digest for model in lineage}) == len(lineage)
 
 
-def test_a_site_may_train_with_several_processes(tmp_path: Path) -> None:
+def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
     several = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
     alone = [str(EXAMPLES / "plain_pytorch.py")]
     with trained_by(tmp_path, several, alone, alone) as nodes:
         try:
-            wait_until(nodes[1].status, "the node answers", timeout_s=60)
+            wait_until(nodes[1].status, "the node responds", timeout_s=60)
             # torchrun starts slowly, and the other two sites need not wait for it.
             wait_until(
                 lambda: [model.updates for model in nodes[1].lineage()].count(SITES) >= 2,
-                "two rounds of all",
+                "two rounds with all sites",
                 timeout_s=150,
             )
         finally:
             print(said(tmp_path))
-    assert "2 workers have trained on 599 rows" in said(tmp_path)
+    assert "2 workers have trained on 599 samples" in said(tmp_path)
 
 
-def test_a_study_with_the_papers_exchange(make_cluster: MakeCluster) -> None:
+def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(SITES, exchange="sum"))
     cluster.start()
     cluster.wait_version(1)
@@ -111,8 +111,8 @@ def test_a_study_with_the_papers_exchange(make_cluster: MakeCluster) -> None:
             cli("study", *words, "--config", node.file), capture_output=True, text=True, timeout=60, check=False
         )
         assert ran.returncode == 0, ran.stderr
-        assert "privacy.exchange" not in ran.stderr, "the file says what it wants"
-    name = "withstand-a-liar"
+        assert "privacy.exchange" not in ran.stderr, "the file sets the exchange explicitly"
+    name = "robust-median"
     finished = {name: "finished"}
     wait_until(lambda: finished.items() <= _states(node.status()).items(), f"{name} is finished", timeout_s=90)
     lineage = node.lineage(name)
@@ -124,7 +124,7 @@ def _states(status: Status | None) -> dict[str, str]:
     return {} if status is None else {study.name: study.state for study in status.studies}
 
 
-def test_studies_are_compared_from_a_notebook(make_cluster: MakeCluster) -> None:
+def test_compare_studies_example_runs(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()
     cluster.wait_version(1)
@@ -136,8 +136,8 @@ def test_studies_are_compared_from_a_notebook(make_cluster: MakeCluster) -> None
     *_, first, second, answer = ran.stdout.splitlines()
     assert first.startswith("small-steps: version ")
     assert second.startswith("large-steps: version ")
-    assert answer == "large-steps reads a 7"
-    status = wait_until(node.status, "an answer")
+    assert answer == "large-steps predicts 7"
+    status = wait_until(node.status, "a status")
     assert {study.name: study.state for study in status.studies} == {
         "ann": "training",
         "small-steps": "finished",

@@ -1,4 +1,4 @@
-"""A member turned hostile, and outsiders, flood the leader in every way they know: it leads on, and rounds end."""
+"""A malicious member and outsiders flood the leader; it stays the leader, and rounds complete."""
 
 import re
 import subprocess
@@ -23,10 +23,10 @@ MIB = 1024 * 1024
 HALF_OPEN_BOUND = 64 + 4 * 4
 CONNECTIONS_OF_MEMBERS = 3 * 4
 COMPLAINTS = (
-    "strangers: too many connections without a member's certificate",
-    "strangers: connect too often from one address",
-    "node3: sends more than its share: it has to wait",
-    "node3: goes on sending more than its share",
+    "unauthenticated clients: too many connections without a member certificate",
+    "unauthenticated clients: too many connection attempts from one address",
+    "node3: exceeds its rate limit",
+    "node3: keeps exceeding its rate limit",
 )
 
 StartFlood = Callable[[NodeProcess, NodeProcess], "subprocess.Popen[bytes]"]
@@ -34,14 +34,14 @@ StartFlood = Callable[[NodeProcess, NodeProcess], "subprocess.Popen[bytes]"]
 
 @pytest.fixture
 def start_flood() -> Iterator[StartFlood]:
-    """Start attackers that end with the test, however it ends."""
+    """A factory for attacker processes that are killed after the test."""
     started: list[subprocess.Popen[bytes]] = []
 
     def start(attacker: NodeProcess, victim: NodeProcess) -> "subprocess.Popen[bytes]":
         said = attacker.folder / "flood.log"
         command = [sys.executable, "-m", "tests.process.stories.flood", str(attacker.file), victim.name]
         with said.open("wb") as log:
-            # At the usual priority: with a lower one, the tests that run beside this one leave it no time to flood.
+            # Normal priority: at a lower one, parallel tests would leave it no CPU time to flood.
             started.append(subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT))
         return started[-1]
 
@@ -52,7 +52,7 @@ def start_flood() -> Iterator[StartFlood]:
 
 
 class Usage:
-    """The most memory and descriptors that a process was seen to use."""
+    """The peak memory and number of file descriptors observed for a process."""
 
     def __init__(self, pid: int) -> None:
         self._folder = Path("/proc") / str(pid)
@@ -67,7 +67,7 @@ class Usage:
         return self
 
 
-def test_rounds_go_on_while_a_member_and_outsiders_flood_the_leader(
+def test_rounds_continue_while_member_and_outsiders_flood_leader(
     make_cluster: MakeCluster, start_flood: StartFlood
 ) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
@@ -75,7 +75,7 @@ def test_rounds_go_on_while_a_member_and_outsiders_flood_the_leader(
     cluster.start("node0", "node1", "node2")
     leader = cluster.wait_leader()
     cluster.wait_version(2)
-    before = until(leader.status, "the leader answers")
+    before = until(leader.status, "the leader responds")
     pids = {node.name: node.pid for node in cluster.running}
     calm, flooded = Usage(leader.pid).look(), Usage(leader.pid)
 
@@ -87,18 +87,18 @@ def test_rounds_go_on_while_a_member_and_outsiders_flood_the_leader(
         return complaint in _without_addresses(leader.log())
 
     for complaint in COMPLAINTS:
-        until(partial(has_said, complaint), f"the leader says: {complaint}", within_s=90)
+        until(partial(has_said, complaint), f"the leader logs: {complaint}", within_s=90)
     version = cluster.newest_version() + NEW_VERSIONS
-    until(lambda: flooded.look() and len(leader.lineage()) > version, "rounds end in the flood", within_s=60)
+    until(lambda: flooded.look() and len(leader.lineage()) > version, "rounds complete in the flood", within_s=60)
     cluster.wait_version(version)
     assert flood.poll() is None, said.read_text()
     reported = said.stat().st_size
-    until(lambda: said.stat().st_size > reported, "the flood has lasted until the end")
+    until(lambda: said.stat().st_size > reported, "the flood is still running")
     flooded.look()
     print(f"calm {calm.memory // MIB} MiB, {calm.descriptors} descriptors; flooded {flooded.memory // MIB} MiB,")
     print(f"{flooded.descriptors} descriptors; {said.read_text().splitlines()[-1]}")
 
-    after = until(leader.status, "the leader answers")
+    after = until(leader.status, "the leader responds")
     assert (after.leader, after.term) == (before.leader, before.term)
     assert {node.name: node.pid for node in cluster.running} == pids
     # A half-open connection holds 256 KiB, another one of a member less than one MiB, and one message 64 MiB at most.
@@ -106,17 +106,17 @@ def test_rounds_go_on_while_a_member_and_outsiders_flood_the_leader(
     assert flooded.memory < calm.memory + 150 * MIB
     for node in cluster.running:
         # The attacker has the key of a member that runs, and the nodes notice that.
-        faults = until(node.status, f"{node.name} answers").faults
-        assert all(fault.startswith("copy: node3 runs twice") for fault in faults), faults
+        faults = until(node.status, f"{node.name} responds").faults
+        assert all(fault.startswith("copy: node3 is running twice") for fault in faults), faults
         assert "Traceback" not in node.log()
         cluster.check_rounds(node.lineage())
         _check_said_once_a_minute(node)
-        assert not re.search("mesh: node[012]: ", node.log()), "an honest node was taken for a hostile one"
+        assert not re.search("mesh: node[012]: ", node.log()), "a correct node was treated as malicious"
     cluster.check_lineages()
 
 
 def _without_addresses(log: str) -> str:
-    return re.sub(r" \(the latest: [^)]*\)", "", log)
+    return re.sub(r" \(latest: [^)]*\)", "", log)
 
 
 def _check_said_once_a_minute(node: NodeProcess) -> None:

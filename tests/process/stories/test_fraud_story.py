@@ -1,4 +1,4 @@
-"""The story of five banks, told with few payments: its events are tested here, and not its figures."""
+"""The five-bank fraud demo on a small dataset. This checks its events, not its metrics."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.local.fraud import payments, scenario
 
 
-def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payments, "TRAIN_SIZE", 4000)
     monkeypatch.setattr(payments, "VALIDATION_SIZE", 1000)
     monkeypatch.setattr(scenario, "ROUNDS", 3)
@@ -18,12 +18,12 @@ def test_five_banks_learn_together_and_lose_a_leader(tmp_path: Path, monkeypatch
     said: list[str] = []
     lineage = scenario.train_federated(tmp_path / "cluster", banks, said.append)
     assert [entry.version for entry in lineage] == [0, 1, 2, 3, 4], (
-        "the first model, what the columns are like, 3 rounds"
+        "the initial model, the statistics round and 3 training rounds"
     )
     assert lineage[-1].metrics is not None
     # The killed leader may be back too late for the last of these short rounds.
     assert lineage[-1].metrics.samples in {4 * round_down_count(1000), 5 * round_down_count(1000)}, (
-        "it is judged on the banks' tests"
+        "it is evaluated on the banks' validation sets"
     )
     assert sum("kill -9" in line for line in said) == 1
     assert lineage[-1].term > lineage[1].term

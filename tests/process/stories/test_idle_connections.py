@@ -1,4 +1,4 @@
-"""A local user opens connections and says nothing: the node goes on, and its operators still get in."""
+"""Idle connections from a local user neither stop the node nor lock out its operators."""
 
 import contextlib
 import os
@@ -11,10 +11,10 @@ from tests.process.conftest import MakeCluster
 
 SILENT = 600
 DESCRIPTORS = 512
-"""That the node may have: fewer than what is opened. Systemd's default is 1024."""
+"""The node's file descriptor limit, below the number of idle connections. systemd's default is 1024."""
 
 
-def test_silent_connections_take_nothing_from_the_node(make_cluster: MakeCluster) -> None:
+def test_idle_connections_do_not_exhaust_file_descriptors(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(1))
     node = cluster["node0"]
     cluster.start()

@@ -1,6 +1,6 @@
-"""pip alone makes a node, or a client without PyTorch: outside any checkout, from a wheel and from a git address.
+"""pip installs a node, or a client without PyTorch, outside any checkout: from a wheel and from a git URL.
 
-The environments are new and empty. They borrow what the repository's own environment has, so nothing is downloaded.
+Each virtual environment is new. It reuses the packages of the repository's environment, so nothing is downloaded.
 """
 
 import importlib.metadata
@@ -37,7 +37,7 @@ with Site() as site:
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
-    """Return what a command prints, which must end well."""
+    """Run a command, assert that it succeeds, and return its output."""
     done = subprocess.run(
         command, cwd=cwd, env={**os.environ, **environment}, capture_output=True, text=True, timeout=170, check=False
     )
@@ -47,7 +47,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 @pytest.fixture
 def address(tmp_path: Path) -> str:
-    """A git address of this checkout's files, committed or not."""
+    """A git URL of this checkout's files, including uncommitted changes."""
     sources = tmp_path / "sources"
     sources.mkdir()
     for name in ("appliance", "p2pfl_node", CLIENT):
@@ -79,25 +79,26 @@ def environment(folder: Path, borrowed: Path) -> Path:
 
 
 @pytest.mark.parametrize("form", ["wheel", "git"])
-def test_a_node_is_installed_by_pip_alone(form: str, address: str, tmp_path: Path, empty: Path) -> None:
+def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
     wanted = address
     if form == "wheel":
         run(*PIP, "wheel", *OFFLINE, "--no-deps", "--wheel-dir", tmp_path, address, cwd=empty)
         wanted = str(next(tmp_path.glob("*.whl")))
-    # Ignored is the repository's own installation, which is among what is borrowed.
+    # --ignore-installed: the reused packages include the repository's own installation.
     run(*PIP, "--python", python, "install", *OFFLINE, "--no-deps", "--ignore-installed", wanted, cwd=empty)
     homes = run(python, "-c", "import appliance, p2pfl_node as p; print(appliance.__file__, p.__file__)", cwd=empty)
     assert all(Path(home).is_relative_to(tmp_path / "new") for home in homes.split())
     command = python.with_name("p2pfl-node")
     if form == "wheel":
-        assert "the same models" in run(command, "demo", "--nodes", "3", "--rounds", "5", cwd=empty)
+        output = run(command, "demo", "--nodes", "3", "--rounds", "5", cwd=empty)
+        assert "the same models" in " ".join(output.split())
     else:  # pip has built the same wheel
         assert "p2pfl-node, version" in run(command, "--version", cwd=empty)
 
 
-def test_the_client_is_installed_and_trains_without_pytorch(address: str, tmp_path: Path, empty: Path) -> None:
-    """pip finds only what the client says that it needs, and what builds it."""
+def test_pip_installs_client_that_trains_without_pytorch(address: str, tmp_path: Path, empty: Path) -> None:
+    """Only the client's declared dependencies and its build backend are available."""
     project = tomllib.loads((ROOT / CLIENT / "pyproject.toml").read_text())["project"]
     offered = tmp_path / "offered"
     offered.mkdir()

@@ -1,4 +1,4 @@
-"""Forty sites: whole nodes on virtual time, since so many processes need more cores (docs/results.md)."""
+"""Forty sites, as full nodes on virtual time, because forty processes would need more cores (docs/results.md)."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ SITES = 40
 
 @pytest.mark.nightly
 @on_virtual_time
-async def test_forty_sites_train_together_and_nobody_reads_their_updates(tmp_path: Path) -> None:
+async def test_forty_sites_train_with_secure_aggregation(tmp_path: Path) -> None:
     task = msgspec.structs.replace(TOY, options={"more": 10_000})  # so that none is too small beside the others
     rounds = Rounds(interval_s=0.0, deadline_s=60.0)
     async with running(tmp_path, nodes=SITES, task=task, rounds=rounds, privacy=Privacy("sum")) as cluster:

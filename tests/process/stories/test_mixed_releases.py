@@ -19,7 +19,7 @@ RELEASE = "b8d34436"
 OLD, NEW = "0.2.0", __version__
 SIZE = 4
 FINALIZE = "member finalize"
-# A model that is worse by chance must not cause a rollback, and a busy machine no election.
+# Avoid rollbacks caused by random variation, and elections caused by load.
 SETTINGS = 'privacy = { exchange = "sum" }\naggregation = { most_drop = 1.0 }'
 TIMEOUTS = "[consensus]\nheartbeat_interval_s = 0.5\nelection_timeout_s = 3.0\n"
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class MixedCluster:
-    """Four nodes that ``init`` of 0.2 made. Each runs with a trainer of its own version."""
+    """Four nodes created by ``init`` of release 0.2. Each runs a trainer of its own version."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -84,7 +84,7 @@ class MixedCluster:
             leader = self.wait(self.leader, "all agree on the leader")
             if leader.folder.name in led:
                 NodeApi(leader.folder / "state").resign()
-                self.wait(lambda former=leader: self.leader() not in (None, former), "another node leads")
+                self.wait(lambda former=leader: self.leader() not in (None, former), "a new leader")
             led.add(self.train()["leader"])
             if len(led) == SIZE:
                 return
@@ -120,7 +120,7 @@ def asks_to_finalize(node: Node) -> bool:
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_a_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
+def test_rolling_upgrade_from_0_2_loses_no_round_and_is_reversible_until_finalized(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
     at_all(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")

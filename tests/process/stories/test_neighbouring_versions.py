@@ -1,6 +1,6 @@
-"""A cluster is upgraded one node after another: today's code, and the same with the first additions of a next release.
+"""A rolling upgrade from this checkout to a simulated next release, a patched copy with additions to the protocol.
 
-New keys and fields wait for the finalization. test_mixed_releases.py has the upgrade from the last real release.
+New keys and fields are used only after finalization. test_mixed_releases.py covers the upgrade from the last release.
 """
 
 import os
@@ -28,8 +28,10 @@ NEXT = "99.0.0"
 ADDITIONS = {
     "__init__.py": {f'__version__ = "{__version__}"': f'__version__ = "{NEXT}"'},
     "protocol/versioning.py": {
-        f"\nPROTOCOL = {PROTOCOL_VERSION}\n": f"\nPROTOCOL = {PROTOCOL_VERSION + 1}\n",
-        "\nT = ": '\nNEW |= {"training.xyz": PROTOCOL, "Participation.xyz": PROTOCOL}\nT = ',
+        f"\nPROTOCOL_VERSION = {PROTOCOL_VERSION}\n": f"\nPROTOCOL_VERSION = {PROTOCOL_VERSION + 1}\n",
+        "\nT = ": (
+            '\nFEATURE_VERSIONS |= {"training.xyz": PROTOCOL_VERSION, "Participation.xyz": PROTOCOL_VERSION}\nT = '
+        ),
     },
     "common/settings.py": {
         "    proximal: NonNegative = 0.0\n": "    proximal: NonNegative = 0.0\n    xyz: int | UnsetType = UNSET\n"
@@ -40,16 +42,16 @@ ADDITIONS = {
             "    absence: Absence | None = None\n    xyz: str | UnsetType = UNSET\n"
         ),
     },
-    "rounds/participant.py": {"opening.round, absence)": 'opening.round, absence, xyz="new")'},
+    "rounds/participant.py": {"announcement.round, absence)": 'announcement.round, absence, xyz="new")'},
     "node/dispatcher.py": {
-        "            case Stored() | Participation() | Finished():\n": (
-            "            case Stored() | Participation() | Finished():\n"
+        "            case ModelStoredAck() | Participation() | UpdateReady():\n": (
+            "            case ModelStoredAck() | Participation() | UpdateReady():\n"
             '                if getattr(message, "xyz", None):\n'
             '                    log.info("%s says xyz", peer)\n'
         )
     },
 }
-"""What the next release has: a key in study files, and a field in a message, which its nodes always fill."""
+"""The patches for the next release: a new study key, and a new message field that its nodes always set."""
 
 ROUNDS = Rounds(interval_s=0.0, deadline_s=60.0)
 XYZ = "\n[training]\nxyz = 5\n"
@@ -57,7 +59,7 @@ NODES = ("node0", "node1", "node2")
 
 
 class Story:
-    """Three nodes, each of one of the two versions."""
+    """Three nodes, each running one of the two versions."""
 
     def __init__(self, cluster: Cluster, versions: Mapping[str, Path]) -> None:
         self.cluster = cluster
@@ -91,13 +93,13 @@ class Story:
         return status is not None and {name: each.version for name, each in status.nodes.items()} == self._versions
 
     def lead(self, name: NodeName) -> None:
-        """Have leaders resign until this node leads."""
+        """Make leaders resign until this node is elected."""
         while (leader := self.cluster.wait_leader()).name != name:
             leader.api.resign()
             self.cluster.wait_leader(other_than=leader)
 
     def start(self, name: NodeName, more: str = "") -> str:
-        """Type ``study start`` on a node; return why it is refused. Otherwise stop it once all sites took part."""
+        """Run ``study start`` on a node and return its error. If it starts, stop it after a round with all sites."""
         node, study = self.cluster[name], f"study-{len(self.studies)}"
         file = self.cluster.folder / "study.toml"
         file.write_text(render_study(msgspec.structs.replace(plan(3, rounds=ROUNDS).study, name=study)) + more)
@@ -110,7 +112,7 @@ class Story:
                 text=True,
                 check=False,
             )
-            return None if "this site's trainer does not run" in done.stderr else done  # a restarted one is slower
+            return None if "trainer is not running" in done.stderr else done  # it reconnects after a restart
 
         done = until(ask, "the trainer runs", within_s=60)
         if done.returncode:
@@ -123,13 +125,13 @@ class Story:
         return ""
 
     def says_xyz(self) -> bool:
-        """Tell whether a node has sent the new field of a message."""
+        """Return whether any node has received the new message field."""
         return any("says xyz" in node.log() for node in self.cluster.nodes.values())
 
 
 @pytest.fixture
 def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
-    """Three nodes of today's version that run."""
+    """Three running nodes of the current version."""
     package = tmp_path / "next" / "appliance"
     shutil.copytree(ROOT / "appliance", package, ignore=shutil.ignore_patterns("__pycache__"))
     for file, changes in ADDITIONS.items():
@@ -138,7 +140,7 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
             assert text.count(before) == 1, f"{file} has changed: {before}"
             text = text.replace(before, after)
         (package / file).write_text(text)
-    # All nodes share one trainer here. It has the next version, which knows the studies of both.
+    # The shared trainer runs the next version, which accepts the studies of both.
     monkeypatch.setenv("PYTHONPATH", str(package.parent))
     monkeypatch.setenv("PYTHONSAFEPATH", "1")
     found = Story(
@@ -150,18 +152,18 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.nightly  # test_mixed_releases.py does the same with a real release
-def test_an_upgrade_node_after_node(story: Story) -> None:
+def test_rolling_upgrade_enables_new_features_only_after_finalization(story: Story) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)
     story.lead("node2")
-    assert story.start("node0") == "", "an old node starts a study, and a new one leads"
-    assert "node0 and node1 run versions that don't know training.xyz: upgrade them" in story.start("node2", XYZ)
+    assert story.start("node0") == "", "an old node starts a study under an upgraded leader"
+    assert "node0 and node1 run versions that don't support training.xyz" in story.start("node2", XYZ)
     story.restart("node1", NEXT)
-    assert f"node0 runs {__version__}, which doesn't know training.xyz: upgrade it first" in story.start("node2", XYZ)
+    assert f"node0 runs {__version__}, which doesn't support training.xyz" in story.start("node2", XYZ)
     story.restart("node0", NEXT)
     assert "member finalize" in story.start("node2", XYZ)
     assert story.start("node0") == ""
-    assert not story.says_xyz(), "each node can still go back"
+    assert not story.says_xyz(), "each node can still be downgraded"
 
     cluster["node1"].api.submit_request(Finalize())
     assert story.start("node1", XYZ) == ""
@@ -170,8 +172,8 @@ def test_an_upgrade_node_after_node(story: Story) -> None:
     too_old = story.stop("node0", __version__)
     too_old.start()
     assert too_old.wait_exit(within_s=60) == 1
-    assert f"a later version than {__version__} wrote it: upgrade this node" in too_old.log()
-    assert story.start("node1", XYZ) == "", "the others go on"
+    assert f"a version newer than {__version__}" in too_old.log()
+    assert story.start("node1", XYZ) == "", "the other nodes continue"
     story.restart("node0", NEXT)
     until(lambda: too_old.lineage(story.studies[-1]), "nothing is lost")
-    assert not any("not a message of the protocol" in node.log() for node in cluster.nodes.values())
+    assert not any("malformed message" in node.log() for node in cluster.nodes.values())

@@ -1,4 +1,4 @@
-"""Values planted in the sites' tables are in no file and no message that is meant for others."""
+"""Canary values in the sites' tables appear in no message or file that is meant for others."""
 
 import random
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[st
     ],
     ids=["sum-bad number", "sealed-bad label"],
 )
-def test_no_planted_value_is_in_anything_written_for_others(
+def test_canary_values_appear_in_no_message_export_or_peer_log(
     make_cluster: MakeCluster, tmp_path: Path, exchange: ExchangeName, bad_line: str
 ) -> None:
     tables = (*(_table(tmp_path / f"site{number}.csv") for number in range(3)), _table(tmp_path / "bad.csv", bad_line))

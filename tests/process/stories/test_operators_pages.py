@@ -1,6 +1,6 @@
-"""The pages for operators work to the letter, on machines of their own.
+"""The operator documentation works as written, on simulated machines.
 
-What people do between two commands, such as sending a file or waiting for an election, the tests do here.
+The tests perform the manual steps between commands, such as copying a file or waiting for an election.
 """
 
 import os
@@ -23,7 +23,7 @@ CONFIGURATION = "/etc/p2pfl-node/node.toml"
 
 
 def _may_make_machines() -> bool:
-    """Tell whether this user and this system allow network namespaces."""
+    """Return whether this user can create network namespaces."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return False
     name = f"p2pfl-{os.getpid()}-probe"
@@ -31,26 +31,26 @@ def _may_make_machines() -> bool:
     return made and subprocess.run(["ip", "netns", "delete", name], check=False).returncode == 0
 
 
-pytestmark = pytest.mark.skipif(not _may_make_machines(), reason="it takes root and network namespaces")
+pytestmark = pytest.mark.skipif(not _may_make_machines(), reason="needs root and network namespaces")
 
 
 def _wait_until(machine: Machine, command: str, says: str) -> str:
-    """Type a command until it says something; return all that it says then."""
+    """Repeat a command until its output contains the expected text, and return that output."""
 
     def said() -> str:
         text = machine.type(f"{command} || true")
         return text if says in text else ""
 
-    return until(said, f"{command} says {says!r}", within_s=90, every_s=0.5)
+    return until(said, f"{command} prints {says!r}", within_s=90, every_s=0.5)
 
 
-def test_the_quick_start(tmp_path: Path) -> None:
+def test_quick_start_page_runs_as_written(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as found:
         said: list[str] = []
         for where, commands in blocks("quick-start.md"):
             on = list(found.values()) if where == EACH else [found[where]]
             if "p2pfl-node status" in commands:
-                _wait_until(on[0], "p2pfl-node status", "is missing" if said else "All is well")
+                _wait_until(on[0], "p2pfl-node status", "is missing" if said else "Cluster is healthy")
             if "model list" in commands:
                 _wait_until(on[0], "p2pfl-node model list", " 3/3 ")
             # The software is there already.
@@ -66,14 +66,14 @@ def test_the_quick_start(tmp_path: Path) -> None:
 
 
 class Fleet:
-    """Machines with RHEL, and one with the authority."""
+    """The simulated RHEL nodes, and a machine with the CA."""
 
     def __init__(self, found: dict[str, Machine]) -> None:
         self.authority = found.pop(AUTHORITY)
         self.nodes = {f"node{number}": machine for number, machine in enumerate(found.values(), start=1)}
 
     def type(self, where: str, commands: str) -> None:
-        """Type commands of a page. Where they are for each node, they are written for node1."""
+        """Run a page's commands on a machine. Commands for every node are written for node1."""
         if where != EACH:
             machines = [self.authority, *self.nodes.values()]
             next(machine for machine in machines if machine.address == where).type(commands, within_s=120)
@@ -82,19 +82,19 @@ class Fleet:
             self.type_for(name, commands)
 
     def type_for(self, name: str, commands: str) -> None:
-        """Type on a node what a page says for node1."""
+        """Run commands written for node1 on another node."""
         for own in ('node = "{}"', "csr {} ", "{}.pem"):
             commands = commands.replace(own.format("node1"), own.format(name))
         self.nodes[name].type(commands)
 
     def bring_requests(self) -> None:
-        """Send each node's request to the authority."""
+        """Copy each node's CSR to the CA machine."""
         for name, machine in self.nodes.items():
             if (request := machine.path(f"{PKI}/node.csr")).exists():
                 shutil.copy(request, self.authority.home / f"{name}.csr")
 
     def bring_certificates(self, folder: str = "authority") -> None:
-        """Send each node its certificate, and the authority's."""
+        """Copy each node's certificate and the CA certificate to the node."""
         for name, machine in self.nodes.items():
             if (certificate := self.authority.home / f"{name}.pem").exists():
                 shutil.copy(certificate, machine.home)
@@ -107,7 +107,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
         yield Fleet(found)
 
 
-def test_installing_and_operating(fleet: Fleet) -> None:
+def test_install_and_operate_pages_run_as_written(fleet: Fleet) -> None:
     _install(fleet)
     _operate(fleet)
 
@@ -119,10 +119,10 @@ def _install(fleet: Fleet) -> None:
         elif "install -m 0644" in commands:
             fleet.bring_certificates()
         elif commands.startswith("p2pfl-node status"):
-            _wait_until(fleet.nodes["node2"], "p2pfl-node status", "There is no study")
+            _wait_until(fleet.nodes["node2"], "p2pfl-node status", "No studies yet")
         elif "loans.csv" in commands:
             (fleet.nodes["node1"].home / "loans.csv").touch()
-        # The page's study has a round a minute. With quicker ones, the versions that operate.md names must stay longer.
+        # The page's study runs one round per minute. With faster rounds, keep the versions that operate.md uses.
         quicker = commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n')
         fleet.type(where, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
     fleet.nodes["node3"].type("p2pfl-node study approve digits")
@@ -138,7 +138,7 @@ def _operate(fleet: Fleet) -> None:
             _prepare(fleet, NEW)
         elif "model rollback" in commands:
             fourth.type("systemctl start p2pfl-node")
-            assert "node4 votes" in first.type("p2pfl-node member add node4 --host 10.0.0.14")
+            assert "node4 is now a voter" in first.type("p2pfl-node member add node4 --host 10.0.0.14")
             fourth.type("p2pfl-node study approve digits")
         elif "pki issue" in commands:
             shutil.copy(first.path(f"{PKI}/node.csr"), fleet.authority.home)
@@ -157,13 +157,13 @@ def _operate(fleet: Fleet) -> None:
         elif "install -m 0644 ca.pem" in commands:
             _renew_all(fleet)
         fleet.type(where, commands)
-    _wait_until(first, "p2pfl-node status", "All is well")
+    _wait_until(first, "p2pfl-node status", "Cluster is healthy")
     newest = re.findall(r"^ {0,6}(\d+) ", first.type("p2pfl-node model list"), re.MULTILINE)[-1]
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", f"\n{int(newest) + 1:7} ")
 
 
 def _prepare(fleet: Fleet, name: str) -> None:
-    """Install a further node up to its certificate, and configure it as operate.md says."""
+    """Install another node, up to and including its certificate, and configure it as in operate.md."""
     machine = fleet.nodes[name]
     for commands in (commands for where, commands in blocks("install-rhel.md") if where == EACH):
         if "install -m 0644" in commands:
@@ -184,7 +184,7 @@ def _prepare(fleet: Fleet, name: str) -> None:
 
 
 def _renew_all(fleet: Fleet) -> None:
-    """Give each node a certificate of the new authority."""
+    """Give each node a certificate from the new CA."""
     for name, address in NODES.items():
         fleet.nodes[name].type("p2pfl-node pki renew")
         shutil.copy(fleet.nodes[name].path(f"{PKI}/node.csr"), fleet.authority.home / "again.csr")

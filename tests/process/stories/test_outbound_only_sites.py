@@ -1,4 +1,4 @@
-"""Real nodes of which some open no port: the others know them by one on which nobody listens."""
+"""Real nodes, some of them outbound-only: their peers are configured with a port on which nothing listens."""
 
 import msgspec
 
@@ -27,7 +27,7 @@ def _ways(node: NodeProcess) -> dict[str, str]:
     return {} if status is None else status.network.ways
 
 
-def test_closed_sites_take_part_and_lead_and_lose_the_member_between_them(make_cluster: MakeCluster) -> None:
+def test_outbound_only_sites_train_lead_and_survive_loss_of_relay(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, exchange="sum"))
     _close(cluster)
     cluster.start()
@@ -35,8 +35,8 @@ def test_closed_sites_take_part_and_lead_and_lose_the_member_between_them(make_c
     until(
         lambda: _ways(cluster["node0"]) == {"node1": "direct", "node2": "it dials us", "node3": "it dials us"}, "ways"
     )
-    until(lambda: "through" in _ways(cluster["node2"]).get("node3", ""), "a detour")
-    until(lambda: any(model.updates == 4 for model in cluster["node0"].lineage()), "a round of all sites")
+    until(lambda: "through" in _ways(cluster["node2"]).get("node3", ""), "a relayed route")
+    until(lambda: any(model.updates == 4 for model in cluster["node0"].lineage()), "a round with all sites")
 
     while (leader := cluster.wait_leader()).name not in CLOSED:
         leader.api.resign()

@@ -1,4 +1,4 @@
-"""Invariant 7 on the wire: a capture of whole rounds, in which no weight and no private key is found."""
+"""Invariant 7 on the wire: a packet capture of complete rounds contains no weights and no private keys."""
 
 import os
 import random
@@ -44,7 +44,7 @@ def test_no_weight_and_no_private_key_is_on_the_wire(make_cluster: MakeCluster, 
             pytest.skip(f"{lost} packets were lost: net.core.rmem_max is too small for a capture without root")
         assert lost == 0, "packets were lost: the search would prove nothing"
         streams = capture.bytes_of(TCP)
-        assert capture.bytes_of(UDP) == b"", "all that nodes say goes through TLS"
+        assert capture.bytes_of(UDP) == b"", "all traffic between nodes uses TLS"
         _check_that_it_saw_the_rounds(capture, streams, cluster)
         assert MAGIC not in streams, "an envelope is seen: it was not in TLS"
         for what, needle in secrets:
@@ -53,19 +53,19 @@ def test_no_weight_and_no_private_key_is_on_the_wire(make_cluster: MakeCluster, 
 
 
 def _rounds(cluster: Cluster, exchange: ExchangeName) -> list[tuple[str, bytes]]:
-    """Train, change the leader, train on; return all that must not be seen."""
+    """Train across a leader change, and return the secrets that must not appear on the wire."""
     for node in cluster.nodes.values():
         node.module = "tests.process.key_logging_node"
     cluster.start()
     leader = cluster.wait_leader()
     secrets: dict[bytes, str] = {}
-    untrained = exchange == "sum"  # in its first round, the sites only tell how many rows they have
+    untrained = exchange == "sum"  # the first round only collects sample counts
     for version in range(1, ROUNDS + untrained + 1):
         cluster.wait_version(version)
         secrets.update({needle: what for what, needle in _weights(cluster)})  # models and updates are soon removed
         if version == ROUNDS // 2:
             leader.api.resign()
-            until(lambda: leader.status() is not None and cluster.leader() not in {None, leader}, "another one leads")
+            until(lambda: leader.status() is not None and cluster.leader() not in {None, leader}, "a new leader")
     secrets.update({needle: what for what, needle in _weights(cluster)})
     keys = list(_keys(cluster))
     assert len(keys) >= MIN_KEYS[exchange], "the keys that the nodes made are not known"
@@ -106,7 +106,7 @@ def _check_that_it_saw_the_rounds(capture: Capture, streams: bytes, cluster: Clu
 
 
 def _check_that_it_would_be_found(capture: Capture, secrets: list[tuple[str, bytes]], cluster: Cluster) -> None:
-    """The control: what is sent in the clear is found by the same search."""
+    """Positive control: the same search finds a secret that is sent in the clear."""
     needle = secrets[0][1]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.sendto(b"in the clear: " + needle, ("127.0.0.1", cluster["node0"].config.me.mesh_port))
@@ -114,7 +114,7 @@ def _check_that_it_would_be_found(capture: Capture, secrets: list[tuple[str, byt
 
 
 def _again_in_a_namespace(exchange: ExchangeName) -> None:
-    """Run this test once more where it may listen: in a network namespace of its own, if the kernel allows it."""
+    """Rerun this test in its own network namespace, where it may capture packets, if the kernel allows that."""
     if INSIDE in os.environ:
         pytest.skip("raw sockets are not allowed here, not even in a network namespace of one's own")
     test = f"{Path(__file__).resolve()}::{test_no_weight_and_no_private_key_is_on_the_wire.__name__}[{exchange}]"

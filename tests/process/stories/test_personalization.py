@@ -1,4 +1,4 @@
-"""Four hospitals learn together, and none of them gets worse forecasts than from a model of its own."""
+"""With personalization, none of four hospitals gets worse predictions than from local-only training."""
 
 import statistics
 from pathlib import Path
@@ -10,7 +10,7 @@ from bench.personalization import measure
 SEEDS = 8
 
 
-def test_no_hospital_fares_worse_than_alone(tmp_path: Path) -> None:
+def test_personalized_model_is_no_worse_than_local_only_at_any_site(tmp_path: Path) -> None:
     losses: dict[str, list[dict[str, float]]] = {}
     with joblib.parallel_config("threading"):
         for seed in range(SEEDS):
@@ -22,10 +22,10 @@ def test_no_hospital_fares_worse_than_alone(tmp_path: Path) -> None:
     for site, each in more.items():
         assert statistics.fmean(each) <= statistics.stdev(each) / SEEDS**0.5, site
     together = [ways["together"] - ways["alone"] for ways in losses["switzerland"]]
-    assert statistics.fmean(together) > 0.1, "the common model alone serves it badly: that is what the own part is for"
+    assert statistics.fmean(together) > 0.1, "the global model alone must be poor at this site"
 
 
-def test_a_common_model_that_takes_yes_for_no_costs_next_to_nothing(tmp_path: Path) -> None:
+def test_global_model_with_inverted_labels_barely_hurts_personalized_model(tmp_path: Path) -> None:
     costs, together = list[float](), list[float]()
     with joblib.parallel_config("threading"):
         for seed in range(SEEDS):
@@ -37,7 +37,7 @@ def test_a_common_model_that_takes_yes_for_no_costs_next_to_nothing(tmp_path: Pa
     assert statistics.fmean(together) > 0.5
 
 
-def test_real_nodes_answer_so_too(tmp_path: Path) -> None:
+def test_personalization_on_real_nodes_is_no_worse_than_local_only(tmp_path: Path) -> None:
     found = dict(measure("hospitals", 0, tmp_path, on_nodes=True))
     assert len(found) == 4
     for site, ways in found.items():

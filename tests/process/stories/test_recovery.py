@@ -1,4 +1,4 @@
-"""Two of five nodes are destroyed, and the others go on as a new cluster, by the commands of docs/operate.md."""
+"""After two of five nodes are destroyed, the rest recover as a new cluster with the commands in docs/operate.md."""
 
 import re
 import shlex
@@ -17,13 +17,13 @@ from tests.process.waiting import until
 
 LEFT, LOST = ("node0", "node1", "node2"), ("node3", "node4")
 CAREFUL = "node2"
-"""Its operator approves each study."""
+"""The node whose operator must approve each study."""
 ROUNDS = Rounds(interval_s=0.0, deadline_s=20.0, quorum=3)
 STATE = "/var/lib/p2pfl-node"
 
 
 @pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
-def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
+def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))
     left = [cluster[name] for name in LEFT]
     cluster[CAREFUL].change(studies=StudiesSettings(accept="ask"))
@@ -44,7 +44,7 @@ def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: 
     files = {node.name: _models(node) for node in left}
     _type(cluster, first, on_one[1])
     lineage = until(first.lineage, f"{first.name} knows the lineage")
-    waits = "waits for more sites: a round needs 3, and the cluster has 1"
+    waits = "is waiting for more sites: a round needs 3, but the cluster has 1"
     until(lambda: [study.text for study in first.api.status().studies] == [waits], f"the study {waits}")
 
     members = [first.name]
@@ -61,7 +61,7 @@ def test_three_of_five_begin_a_new_cluster(make_cluster: MakeCluster, exchange: 
         # Not a proposed model that was never committed: the node removes that one.
         kept = {(model.digest, inode) for model in lineage if (inode := files[node.name].get(model.digest))}
         assert kept
-        assert kept <= _models(node).items(), "no model has come again"
+        assert kept <= _models(node).items(), "a model was downloaded again"
         assert "Traceback" not in node.log()
     assert now[-1].updates == 3
 
@@ -77,7 +77,7 @@ def _call(node: NodeProcess, *words: str) -> str:
 
 
 def _type(cluster: Cluster, node: NodeProcess, commands: str) -> str:
-    """Do on a node what the page says, and return what the commands printed."""
+    """Run the page's commands on a node, and return their output."""
     said = ""
     for line in commands.splitlines():
         match shlex.split(line.replace(STATE, str(node.config.state))):
@@ -93,22 +93,24 @@ def _type(cluster: Cluster, node: NodeProcess, commands: str) -> str:
 
 
 def _known(said: str) -> list[int]:
-    """Return the term and the entry that the first line names."""
+    """Return the term and log index from the first line of the output."""
     found = re.search(r"term (\d+), entry (\d+)$", said.splitlines()[0])
     assert found is not None, said
     return [int(number) for number in found.groups()]
 
 
 def _add(cluster: Cluster, first: NodeProcess, node: NodeProcess, members: list[NodeName]) -> None:
-    """Add a node as the page says of new ones."""
+    """Add a node as the page describes for new members."""
     own = node.config.cluster
     named = {name: own.members[name] for name in (*members, node.name)}
     node.change(cluster=msgspec.structs.replace(own, members=named, join=True))
     cluster.start(node.name)
     port = str(node.config.me.mesh_port)
-    assert f"{node.name} votes" in _call(first, "member", "add", node.name, "--host", "127.0.0.1", "--mesh-port", port)
+    assert f"{node.name} is now a voter" in _call(
+        first, "member", "add", node.name, "--host", "127.0.0.1", "--mesh-port", port
+    )
 
 
 def _models(node: NodeProcess) -> dict[str, int]:
-    """Return the inode of each model on a node's disk, by digest: another one if the model came again."""
+    """Return the inode of each stored model, by digest. It changes if the model is downloaded again."""
     return {f"sha256:{path.stem}": path.stat().st_ino for path in (node.config.state / "models").glob("*.safetensors")}

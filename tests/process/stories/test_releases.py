@@ -1,6 +1,6 @@
-"""Whatever a released version has stored opens, whole, and trains on: two clusters of each release.
+"""State stored by each released version loads completely, and training resumes from it.
 
-``clean`` was stopped, ``killed`` ended by kill -9 while a finished update waited to be sent.
+There are two clusters per release: ``clean`` was shut down, and ``killed`` got SIGKILL while an update was pending.
 """
 
 import csv
@@ -41,18 +41,18 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
         print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
 
 
-def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -> None:
+def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) -> None:
     found = cluster.studies()
     for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:
         now = found[study["name"]]
         assert now["digest"] == study["digest"]
         assert now["view"]["state"] == study["state"]
         assert who_approved(now["view"]) == who_approved(study)
-        assert (now["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "an account never says less than was told"
+        assert (now["view"]["epsilon"] or 0) >= (study["epsilon"] or 0), "the spent epsilon must never decrease"
         models = cluster.lineage(study["name"])
         for before, after in zip(study["lineage"], models, strict=False):
             assert {key: after[key] for key in UNCHANGED} == {key: before[key] for key in UNCHANGED}
-            # What was not judged yet may be by now, and later versions may tell more.
+            # A model may have been evaluated since, and later releases may report more metrics.
             assert (before["metrics"] or {}).items() <= (after["metrics"] or {}).items()
         assert len(models) >= len(study["lineage"])
 
@@ -80,14 +80,14 @@ def test_what_a_release_has_stored_opens_whole_and_trains_on(cluster: Cluster) -
     assert any(len(x509.load_pem_x509_crl(each)) for each in lists), "the revoked certificate stays revoked"
 
     trained = len(cluster.lineage("loans-on"))
-    until(lambda: len(cluster.lineage("loans-on")) >= trained + 2, "loans-on trains on", within_s=240, every_s=1)
+    until(lambda: len(cluster.lineage("loans-on")) >= trained + 2, "two more models", within_s=240, every_s=1)
     sites = len(list(cluster.folder.glob("*/node.toml")))
     assert {each["updates"] for each in cluster.lineage("loans-on")[trained:]} == {sites}, "from all sites"
     if is_signed:
         check_evidence_with_both_scripts(cluster)
     else:
         check_unsigned_versions_are_reported(cluster, trained)
-    assert not list(cluster.folder.rglob("*.unreadable*")), "all that was kept could be read"
+    assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
 def check_evidence_with_both_scripts(cluster: Cluster) -> None:
@@ -106,10 +106,10 @@ def check_evidence_with_both_scripts(cluster: Cluster) -> None:
 
 def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
     evidence = cluster.call("evidence", "loans-on", "--out", cluster.folder / "evidence.json")
-    unsigned = re.search(r"anybody can have changed it: (\d+) versions, the word of 3 sites", evidence)
+    unsigned = re.search(r"UNSIGNED, .*: (\d+) versions, decisions of 3 sites", evidence)
     assert unsigned is not None
     assert 0 < int(unsigned[1]) <= trained
-    assert re.search(r"versions 0 to \d+, the last of", evidence)
+    assert re.search(r"versions 0 to \d+, the last committed", evidence)
 
 
 def cells(table: Path) -> list[str | float]:

@@ -1,4 +1,4 @@
-"""Real nodes whose updates are summed: they go on after kill -9, and what is committed is the same everywhere."""
+"""Secure aggregation on real nodes continues after the leader is killed."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,8 +11,10 @@ from tests.process.conftest import MakeCluster
 @pytest.mark.parametrize(
     ("nodes", "privacy"), [(5, Privacy("sum")), (3, Privacy("sum", trusted_sites=True))], ids=["five", "quick-start"]
 )
-def test_the_leader_is_killed_and_the_others_go_on(make_cluster: MakeCluster, nodes: int, privacy: Privacy) -> None:
-    """Also of three nodes that ``init`` has made, as the quick start says."""
+def test_secure_aggregation_continues_after_leader_is_killed(
+    make_cluster: MakeCluster, nodes: int, privacy: Privacy
+) -> None:
+    """The three-node case is the cluster that ``init`` creates in the quick start."""
     cluster = make_cluster(replace(plan(nodes, exchange="sum"), privacy=privacy))
     cluster.start()
     leader = cluster.wait_leader()

@@ -1,4 +1,4 @@
-"""The page about the site API works to the letter."""
+"""The examples in docs/site-api.md work as written."""
 
 import os
 import re
@@ -47,7 +47,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_with_curl(tmp_path: Path, environment: dict[str, str]) -> None:
+def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]) -> None:
     with Node(tmp_path) as node:
         assignment = node.assign(_order(node, "train", 7))
         ran = subprocess.run(
@@ -66,8 +66,8 @@ def test_with_curl(tmp_path: Path, environment: dict[str, str]) -> None:
         assert done.samples == 600
 
 
-def test_from_python(tmp_path: Path, environment: dict[str, str]) -> None:
-    """One script does all that a study asks for: its first model, its rows, a round, and the tally at its end."""
+def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dict[str, str]) -> None:
+    """One script handles the initial model, the statistics round, training and the final evaluation."""
     handed_in: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
         script = subprocess.Popen([sys.executable, "-c", EXISTING_SCRIPT + _block("python")], env=environment)

@@ -1,4 +1,4 @@
-"""The command in docs/strategies.md says what the page says that it says."""
+"""The command in docs/strategies.md prints the output shown there."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import pytest
 PAGE = (Path(__file__).parents[3] / "docs" / "strategies.md").read_text(encoding="utf-8")
 
 
-def test_the_page_shows_what_simulate_prints(tmp_path: Path) -> None:
+def test_strategies_page_matches_simulate_output(tmp_path: Path) -> None:
     [(script, shown)] = re.findall(r"^```sh\n(.*?)^```\n\n```\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "PYTHONPATH": str(Path(__file__).parents[3])}
@@ -20,7 +20,7 @@ def test_the_page_shows_what_simulate_prints(tmp_path: Path) -> None:
     ).stdout
     assert said.splitlines()[0] == shown.splitlines()[0]
     assert len(_numbers(said)) == 6 * 4
-    # Another processor rounds differently, and so may judge a few of the 360 images differently.
+    # Another processor rounds differently, and so may classify a few of the 360 images differently.
     assert _numbers(said) == pytest.approx(_numbers(shown), abs=0.03)
 
 

@@ -1,4 +1,4 @@
-"""Studies on real nodes: a queue of them outlives every leader, and no site trains what it has not approved."""
+"""Studies on real nodes: the queue survives leader failures, and a site trains only studies that it approved."""
 
 import subprocess
 import time
@@ -20,7 +20,7 @@ from tests.process.waiting import pass_time, until
 STUDIES = 10
 ROUNDS = Rounds(last=1, interval_s=0.0, deadline_s=20.0)
 TRAINS_WITHIN_S = 5.0
-"""After the end of the study before, though its leader is killed."""
+"""Measured from the end of the previous study, whose leader is killed."""
 EPOCHS = 5
 SOON_S = 0.1
 
@@ -34,7 +34,7 @@ class Watch:
         self.ended: dict[StudyName, float] = {}
 
     def look(self) -> "Watch":
-        """Ask one node that answers: all say the same, and to ask takes time from those that train."""
+        """Poll one responsive node. All report the same, and each request takes CPU time from training."""
         status = next(filter(None, (node.status() for node in self._cluster.running)), None)
         now = time.monotonic()
         for study in () if status is None else status.studies:
@@ -50,7 +50,7 @@ def _trains(study: StudyView) -> bool:
 
 
 @pytest.mark.alone
-def test_ten_studies_in_a_row_with_a_leader_killed_in_each(make_cluster: MakeCluster) -> None:
+def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: MakeCluster) -> None:
     settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))
     first = settings.study  # which begins by itself
     others = (
@@ -83,14 +83,14 @@ def _has_all(node: NodeProcess) -> bool:
 
 
 def _check_pauses(watch: Watch, queue: Sequence[Study]) -> None:
-    """Each study trains soon after the one before."""
+    """Check that each study starts training soon after the previous one ends."""
     pauses = [watch.began[after.name] - watch.ended[before.name] for before, after in pairwise(queue)]
     print("seconds until the next one trained:", *(f"{pause:.2f}" for pause in pauses))
     assert max(pauses) < TRAINS_WITHIN_S
 
 
 def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
-    """All nodes have the same; none forks or has holes; they follow each other in the order of the queue."""
+    """Check that all nodes have the same lineages, without gaps, and that the studies ran in queue order."""
     rounds: list[int] = []
     terms = set()
     for study in queue:
@@ -99,24 +99,24 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
         assert [model.version for model in models] == [0, 1]
         assert {model.study for model in models} == {study.name}
         assert models[1].base == models[0].digest
-        assert all(model.metrics is not None for model in models), "the tally judges the last one too"
+        assert all(model.metrics is not None for model in models), "the final evaluation covers the last model"
         assert all([model.digest for model in each] == [model.digest for model in models] for each in lineages)
         rounds += [model.round for model in models]
         terms.add(models[1].term)
     assert rounds == sorted(rounds)
     assert len(rounds) == 2 * STUDIES
-    assert len(terms) == STUDIES, "each had a leader of its own"
+    assert len(terms) == STUDIES, "each study trained in a different term"
 
 
 @pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
-def test_a_site_trains_only_what_its_operator_has_approved(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
+def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(3, exchange=exchange))
     careful = cluster["node2"]
     careful.change(studies=StudiesSettings(accept="ask"))
     cluster.start()
     cluster.wait_version(2)
     assert _contributors(careful) == {"node0", "node1"}
-    status = until(careful.status, "an answer")
+    status = until(careful.status, "a status")
     assert [problem.command for problem in status.problems] == ["p2pfl-node study show ann"]
     assert "node2" not in _trained(cluster)
 
@@ -124,18 +124,18 @@ def test_a_site_trains_only_what_its_operator_has_approved(make_cluster: MakeClu
         cli("study", "approve", "ann", "--config", careful.file), capture_output=True, text=True, check=False
     )
     assert approved.returncode == 0, approved.stderr
-    until(lambda: "node2" in _contributors(careful), "node2 takes part")
+    until(lambda: "node2" in _contributors(careful), "node2 participates")
     assert "node2" in _trained(cluster)
 
 
 def _contributors(node: NodeProcess) -> set[NodeName]:
-    """Return who took part in the newest round; all others must have a reason."""
+    """Return the sites that contributed to the latest round. Any other site must be absent for lack of approval."""
     newest = node.lineage()[-1]
     assert set(newest.absent.values()) <= {ABSENCE_TEXTS["approval"]}
     return {"node0", "node1", "node2"} - newest.absent.keys()
 
 
 def _trained(cluster: Cluster) -> set[str]:
-    """Return the nodes whose trainer says that it has trained."""
+    """Return the nodes for which the trainer has logged a training."""
     lines = cluster.trainer_log.read_text().splitlines()
     return {line.split()[2] for line in lines if ": trained on " in line}

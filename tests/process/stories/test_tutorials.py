@@ -1,4 +1,4 @@
-"""The tutorials work to the letter."""
+"""The tutorials work as written."""
 
 import contextlib
 import os
@@ -15,9 +15,9 @@ ROOT = Path(__file__).parents[3]
 
 
 def _follow(page: str, folder: Path, within_s: float = 110) -> str:
-    """Type all commands of a page, one after another, in an empty folder; return what was said.
+    """Run all shell blocks of a page in order, in an empty directory, and return their output.
 
-    Only the ports differ, which may be taken here.
+    Only the ports are changed, because the defaults may be in use.
     """
     text = (ROOT / "docs" / page).read_text(encoding="utf-8")
     script = "\n".join(re.findall(r"^```sh\n(.*?)^```", text, re.MULTILINE | re.DOTALL))
@@ -45,7 +45,7 @@ def _follow(page: str, folder: Path, within_s: float = 110) -> str:
 
 
 def _end(shell: "subprocess.Popen[bytes]") -> None:
-    """End all that the shell has started. Asked first: ``run --all`` ends its nodes, which have left the group."""
+    """Stop everything the shell started. SIGTERM comes first, so ``run --all`` stops its nodes outside the group."""
     try:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGTERM)
@@ -64,39 +64,39 @@ def _lives(group: int) -> bool:
     return True
 
 
-def test_the_tutorial_about_tables_works_to_the_letter(tmp_path: Path) -> None:
-    """What it shows is what comes: the data and all seeds are fixed."""
+def test_tabular_tutorial_runs_as_written(tmp_path: Path) -> None:
+    """The output matches the page, because the data and all seeds are fixed."""
     said = [line.rstrip() for line in _follow("task-tabular.md", tmp_path).replace(f"{tmp_path}/", "").splitlines()]
     text = (ROOT / "docs" / "task-tabular.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     shown = [content.splitlines() for language, content in blocks if not language]
     for line in (line for block in shown[:2] for line in block if "%" not in line):
         assert line in said, said
-    accuracy = re.findall(r"loans +6 +Right answers: (\S+) % +finished: it has trained 5 rounds", "\n".join(said))
+    accuracy = re.findall(r"loans +6 +Accuracy: (\S+) % +finished: it has trained 5 rounds", "\n".join(said))
     assert float(accuracy[-1]) > 85, said
     assert shown[2][3] in said
 
 
-def test_the_tutorial_about_ones_own_model_works_to_the_letter(tmp_path: Path) -> None:
+def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
     said = _follow("task-own.md", tmp_path, within_s=220)
     for study in ("my-task", "tuned", "own-loop"):
         accuracy = re.findall(
-            rf"^{study} +\d+ +Right answers: (\S+) % +finished: it has trained 3 rounds", said, re.MULTILINE
+            rf"^{study} +\d+ +Accuracy: (\S+) % +finished: it has trained 3 rounds", said, re.MULTILINE
         )
         assert accuracy, said
         assert float(accuracy[-1]) > 60, said
     assert "\n         probability of the answer 0." in said
 
 
-def test_the_page_about_studies_works_to_the_letter(tmp_path: Path) -> None:
+def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     said = _follow("studies.md", tmp_path)
     for text in (
-        "this site can do the study digits",
-        "the study digits is started: waits for approvals: it has 1 of 2",
-        "lacks here    nothing",
-        "this site takes no part in digits; updates that it has sent stay in the models",
+        "this site can run the study digits",
+        "started the study digits: is waiting for approvals: it has 1 of 2",
+        "missing here  nothing",
+        "this site does not participate in digits",
         "the study digits is finished",
-        "the study exam is started",
+        "started the study exam",
     ):
         assert text in said
     assert re.search(r"^slower +6 .* finished: it has trained 5 rounds", said, re.MULTILINE), said

@@ -1,4 +1,4 @@
-"""Running nodes of version 0.1 are upgraded one after another, and go back to 0.1 with a backup of all of them."""
+"""A rolling upgrade from release 0.1, and a downgrade by restoring a backup of all nodes."""
 
 import json
 import os
@@ -25,10 +25,10 @@ PORTS = 10 * len(NODES)
 
 
 class Story:
-    """Four nodes that ``init`` of 0.1 made, and a study that trains all the time.
+    """Four nodes created by ``init`` of release 0.1, and a study that trains throughout.
 
     Args:
-        epsilon: the study's budget for each row, if it has one.
+        epsilon: the study's per-sample privacy budget, if any.
     """
 
     def __init__(self, folder: Path, epsilon: float | None) -> None:
@@ -46,7 +46,7 @@ class Story:
         self._study = folder / "study.toml"
         self._study.write_text(STUDY.replace("PRIVACY", privacy))
         self.models: list[dict[str, Any]] = []
-        """The longest lineage that any node has told."""
+        """The longest lineage that any node has reported."""
         self._trainers: list[subprocess.Popen[bytes]] = []
 
     def start(self, version: str, nodes: Sequence[Node]) -> None:
@@ -76,11 +76,11 @@ class Story:
         start_study(self._study, self.nodes)
 
     def look(self) -> None:
-        """Check that no two nodes have ever told different lineages."""
+        """Check that no two nodes have ever reported conflicting lineages."""
         for node in self.nodes:
             told = node.lineage
             both = min(len(told), len(self.models))
-            assert told[:both] == self.models[:both], f"{node.folder.name} has other models"
+            assert told[:both] == self.models[:both], f"{node.folder.name} has a different lineage"
             self.models = max(self.models, told, key=len)
 
     def commit(self, models: int = 1) -> None:
@@ -92,7 +92,7 @@ class Story:
             self.look()
             return len(self.models) >= wanted
 
-        until(are_there, "the study trains on", within_s=WITHIN_S)
+        until(are_there, "new models are committed", within_s=WITHIN_S)
 
     def approvals(self) -> tuple[str, list[NodeName]]:
         """Return the study's digest, and the sites that have approved it."""
@@ -101,18 +101,18 @@ class Story:
         return study["digest"], sorted(site for site, how in sites if "approved" not in how["reason"])
 
     def accounts(self) -> list[int]:
-        """Return for how many rounds each site's rows have paid."""
+        """Return the number of rounds charged to each site's privacy ledger."""
         files = [node.folder / "state/trainer/privacy/loans.json" for node in self.nodes]
         return [entry["spent"]["rounds"] for file in files if file.exists() for entry in _values(file)]
 
     def back_up(self) -> None:
-        """Copy what ``backup.yml`` does. The trainer's folder stays, so no site forgets what its rows have told."""
+        """Copy the same files as ``backup.yml``. The trainer's directory stays, so no privacy ledger is rolled back."""
         for node in self.nodes:
             left_out = shutil.ignore_patterns("*.sock", "trainer")
             shutil.copytree(node.folder, self._folder / "backup" / node.folder.name, ignore=left_out)
 
     def restore(self) -> None:
-        """Put back what ``restore.yml`` does."""
+        """Restore the same files as ``restore.yml``."""
         for node in self.nodes:
             trainer = (node.folder / "state/trainer").rename(node.folder.with_suffix(".trainer"))
             shutil.rmtree(node.folder)
@@ -141,7 +141,7 @@ def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Story]:
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_an_upgrade_node_after_node_and_the_way_back(story: Story) -> None:
+def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: Story) -> None:
     fourth, third, second, first = story.nodes
     story.train(OLD, story.nodes)
     story.start(OLD, story.nodes)
@@ -151,7 +151,7 @@ def test_an_upgrade_node_after_node_and_the_way_back(story: Story) -> None:
     story.stop()
     story.back_up()
 
-    # The two versions don't hear each other. Three of the old ones go on.
+    # The two versions can't communicate. The three old nodes keep a quorum.
     story.train(OLD, [fourth, third, second])
     story.start(OLD, [fourth, third, second])
     first.start(__version__)
@@ -160,8 +160,8 @@ def test_an_upgrade_node_after_node_and_the_way_back(story: Story) -> None:
     story.end_trainers()
     second.stop()
     second.start(__version__)
-    until(lambda: {node.leader for node in story.nodes} == {None}, "two of each: nobody leads", within_s=WITHIN_S)
-    until(lambda: "version 0.1" in second.way_to("node0"), "it knows why", within_s=WITHIN_S)
+    until(lambda: {node.leader for node in story.nodes} == {None}, "two of each: no leader", within_s=WITHIN_S)
+    until(lambda: "version 0.1" in second.way_to("node0"), "the route names the old version", within_s=WITHIN_S)
     third.stop()
     story.train(__version__, [third, second, first])
     third.start(__version__)
@@ -177,7 +177,7 @@ def test_an_upgrade_node_after_node_and_the_way_back(story: Story) -> None:
     assert story.models[: len(stored)] == stored
     assert story.approvals() == approvals
 
-    assert "1 of 4 members may lie, and 1 may be down" in fourth.type("member", "guard")
+    assert "1 of 4 members may be Byzantine, and 1 may be down" in fourth.type("member", "guard")
     story.commit()
 
     story.stop()
