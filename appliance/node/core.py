@@ -179,7 +179,7 @@ class NodeCore:
         return actions
 
     def on_new_cluster_forced(self) -> None:
-        """After disaster recovery: drop the pending membership requests, which referred to the old cluster."""
+        """After disaster recovery: drop the pending removal requests, which referred to the old cluster."""
         self.studies.on_members_changed(())
 
     def snapshot(self) -> bytes:
