@@ -1,5 +1,5 @@
-"""Whole nodes in one process, on virtual time: the product's own code, without sockets, threads or waiting.
+"""Deterministic simulation: full nodes run in one process on virtual time, without sockets or concurrent threads.
 
-A test uses ``cluster``. Beneath, ``loop`` lets time jump, ``network`` carries what nodes say, ``disk`` counts and
-breaks durable writes, and ``threads`` does work and hands out keys. ``chaos`` plays random histories.
+Tests use ``cluster``. It builds on ``loop`` (virtual clock), ``network`` (message delivery), ``disk`` (write faults)
+and ``threads`` (workers and keys). ``chaos`` runs random fault histories.
 """

@@ -1,10 +1,10 @@
-"""A Byzantine leader among whole nodes. In each history it appends one forged entry.
+"""Fuzzer for a Byzantine leader in a cluster of full nodes. In each history the leader appends one forged entry.
 
-It changes a field of a valid entry, replays an earlier entry, carries out a request before that is in the log, or
-proposes a well-formed entry that nobody asked for. The others must replace it and go on without that entry, unless
-docs/security.md lists the forgery as unprotected.
+It mutates a field of a valid entry, replays an earlier entry, executes a request before the request is in the log, or
+proposes a well-formed entry that no site requested. The other nodes must replace the leader and continue without that
+entry, unless docs/security.md lists the forgery as unprotected.
 
-``python -m tests.virtual.byzantine --histories N --seed S`` plays N histories, from seed S on.
+``python -m tests.virtual.byzantine --histories N --seed S`` runs N histories, starting with seed S.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import RemoteError
 from appliance.common.model_metadata import GlobalModel, MaskedSum
-from appliance.common.settings import Consensus, Privacy, Rounds
+from appliance.common.settings import Privacy, Rounds
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.requests import (
     AddMember,
@@ -41,7 +41,7 @@ from appliance.raft.membership import Membership, decode_membership, encode_memb
 from appliance.raft.messages import Entry
 from appliance.rounds.aggregator import OPERATOR_ROLLBACK_REASON
 from tests.virtual.chaos import _memory
-from tests.virtual.cluster import running
+from tests.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.virtual.forgery import change_field
 from tests.virtual.loop import run_on_virtual_time
 from tests.virtual.operators import ask, begin, start, toy_study
@@ -60,11 +60,11 @@ ATTACKS = [
     *(("replay", kind, "") for kind in (GlobalModel, MaskedSum, SignedRequest, Membership, ProtocolUpgrade)),
     *(("reorder", kind, "") for kind in (AddMember, RemoveMember, AuthorizeRollback)),
 ]
-"""Seed s plays attack s modulo their number."""
+"""Seed s runs ``ATTACKS[s % len(ATTACKS)]``."""
 
 
 def unprotected(exchange):
-    """Return the fields that docs/security.md lists for both exchanges, or for this one."""
+    """Return the fields that docs/security.md lists as unprotected for this exchange or for both."""
     page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
     rows = re.findall(rf"^\| (?:both|`{exchange}`) \|(.*)$", page, re.MULTILINE)
     return set(re.findall(r"`(\w+\.\w+)`", "".join(rows)))
@@ -91,7 +91,7 @@ def _ignoring_remote_errors(function):
 
 
 class Adversary:
-    """The leader, without its own validator. ``forged``: the entry that it has forged."""
+    """Controls the leader and disables its entry validator. ``forged`` is the forged entry, once appended."""
 
     def __init__(self, cluster, leader, random):
         self.cluster, self.name, self.random = cluster, leader, random
@@ -99,7 +99,7 @@ class Adversary:
         self.driver = self.node._services.consensus
         self.raft = self.driver._raft
         self.raft._validate = lambda _: None
-        # An address that it has forged would end its own node, while the others reject the message.
+        # A forged address would crash the leader's own node; the other nodes reject the message.
         vars(self.driver)["_update_members"] = _ignoring_remote_errors(self.driver._update_members)
         self.leadership = self.raft._leader_state
         self._append = self.leadership.append
@@ -117,7 +117,7 @@ class Adversary:
         await self.driver._call(action)
 
     def intercept(self, tamper):
-        """Pass each entry to ``tamper``, until that returns the entries to append instead. The first is the forgery."""
+        """Pass each entry to ``tamper`` until it returns replacement entries. The first of them is the forgery."""
 
         def append(kind, data):
             instead = None if self.forged else tamper(content(Entry(1, 1, kind, data)))
@@ -154,7 +154,9 @@ class Adversary:
 
     def replay(self, kind):
         log = self.raft.log
-        earlier = [each for each in map(content, log.entries(log.compacted_index + 1, log.commit)) if isinstance(each, kind)]
+        earlier = [
+            each for each in map(content, log.entries(log.compacted_index + 1, log.commit)) if isinstance(each, kind)
+        ]
         value = self.random.choice(earlier)
         if kind in (GlobalModel, MaskedSum) and self.random.random() < 0.5:
             value = replace(value, round=self.node._core.studies.next_round)
@@ -194,7 +196,7 @@ class Adversary:
 
 
 def _request_for(attack, random, other):
-    """Return what an operator asks for, so that the leader has a valid entry to work on."""
+    """Return an operator request that gives the leader a valid entry to tamper with, if the attack needs one."""
     how, kind, _ = attack
     addition = AddMember("node9", "127.0.0.1", 26998, 26999)
     if how == "change rollback" or kind is AuthorizeRollback:
@@ -213,14 +215,14 @@ async def _play(seed, folder):
     is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and how == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
     settings = {"nodes": random.choice([4, 4, 5]), "privacy": privacy, "protocol": 1 if is_upgraded else 2}
-    settings["consensus"] = Consensus(heartbeat_interval_s=0.6, election_timeout_s=1.8)  # heartbeats cost the most
+    settings["consensus"] = SLOW_HEARTBEATS
     async with running(folder, seed=seed, rounds=Rounds(interval_s=0.0, deadline_s=60.0), **settings) as cluster:
         await cluster.reaches(2)
         if name == "study":
             await start(cluster, "node0", toy_study("other"))
         leader = await cluster.led()
         other = random.choice(sorted(cluster.configs.keys() - {leader}))
-        vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would object to unprotected forgeries
+        vars(cluster.invariants)["_check_content"] = lambda *_: None  # it would flag unprotected forgeries
         adversary = Adversary(cluster, leader, random)
         if how in ("unrequested", "replay"):
             await adversary.propose(*(adversary.replay(kind) if kind else adversary.unrequested(name)))
@@ -237,13 +239,13 @@ async def _play(seed, folder):
         label = f"{kind.__name__}.{name}" if how.startswith("change") else ""
         if all(list(log.entries(forged.index, forged.index)) != [forged] for log in logs):
             return "rejected"
-        # A rollback has no updates, so the exchange makes no difference to it.
+        # A rollback has no updates, so it does not depend on the exchange.
         assert label in unprotected(exchange if how == "change" else "both"), f"committed: {content(forged)}"
         return f"unprotected: {label}"
 
 
 def play(seed):
-    """Return what came of a history's forgery. It begins with "FAILED" if that broke a promise."""
+    """Run one history and return its outcome, which starts with "FAILED" if a guarantee was violated."""
     with tempfile.TemporaryDirectory(prefix="history.", dir=_memory()) as folder:
         try:
             return run_on_virtual_time(_play(seed, Path(folder)))
@@ -258,7 +260,7 @@ def main():
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
-    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets is part of a history
+    if os.environ.get("PYTHONHASHSEED") != "0":  # a history depends on the iteration order of sets
         command = [sys.executable, "-m", "tests.virtual.byzantine", *sys.argv[1:]]
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606
     outcomes = Counter()

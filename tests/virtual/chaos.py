@@ -1,7 +1,7 @@
-"""One seed, one history of whole nodes: faults for a while, then peace, in which the cluster must recover.
+"""Chaos testing: each seed injects random faults into a cluster, then clears them. The cluster must recover.
 
-``python -m tests.virtual.chaos --histories N --seed S`` plays N of them, from seed S on. A failure prints what happened
-and the command that plays it again.
+``python -m tests.virtual.chaos --histories N --seed S`` runs N histories, starting with seed S. A failure prints the
+trace and the command that replays it.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from tests.virtual.study_actions import STEERING, draw_studies, end_all
 
 @dataclass(frozen=True)
 class Event:
-    """Something bad, or its end. ``chance`` decides whom it hits, and how."""
+    """A fault, a repair or an operator action. ``seed`` determines its target and parameters."""
 
     after_s: float
     what: str
@@ -43,13 +43,13 @@ class Event:
 
 @dataclass(frozen=True)
 class History:
-    """All that a seed decides.
+    """The settings and events that a seed generates.
 
     Attributes:
-        failing: the share of trainings that fail.
-        has_hours: one node may not train at all times.
-        studies: beside the one with which the cluster begins.
-        asking: the sites whose operators approve each study themselves.
+        failing: the fraction of training runs that fail.
+        has_hours: whether one node has restricted training hours.
+        studies: the studies in addition to the cluster's initial one.
+        asking: the sites that require manual approval of each study.
     """
 
     seed: int
@@ -62,7 +62,7 @@ class History:
 
     @classmethod
     def of(cls, seed: int) -> "History":
-        """Draw a history."""
+        """Generate the history of a seed."""
         random = Random(f"history {seed}")
         is_summed = bool(seed % 2)
         nodes = random.choice((3, 5))
@@ -110,17 +110,17 @@ class History:
 
 
 def _uneven_training_s(random: Random, _: str) -> float:
-    """One training in eight outlasts the round's deadline, so that rounds close without everybody, and late."""
+    """Draw a training time. One in eight is 8 times as long, so that some rounds hit the deadline without all sites."""
     return random.uniform(0.2, 2.0) * (8.0 if random.random() < 1 / 8 else 1.0)
 
 
 @dataclass
 class Told:
-    """How a history went.
+    """The outcome of a history.
 
     Attributes:
-        story: what happened, and every line that a node logged, with its time. Equal in each replay.
-        failure: what was wrong; empty if nothing was.
+        trace: the events and all log lines of the nodes, with timestamps. Identical in each replay.
+        failure: the error; empty on success.
     """
 
     history: History
@@ -130,7 +130,7 @@ class Told:
     failure: str = ""
 
     def __str__(self) -> str:
-        """Tell what happened, and how to see it again."""
+        """Format the history, its trace and the replay command."""
         replay = f"replay: python -m tests.virtual.chaos --histories 1 --story --seed {self.history.seed}"
         return "\n".join([str(self.history), *self.story, self.failure, replay])
 
@@ -150,7 +150,7 @@ async def _play(told: Told, folder: Path) -> None:
                 await cluster.run(event.after_s)
                 deed = {**MISCHIEF, **STEERING}[event.what]
                 cluster.note(f"=== {await deed(cluster, Random(event.chance))}")
-            cluster.note("=== peace")
+            cluster.note("=== all faults cleared")
             await make_peace(cluster)
             await _recover(cluster, Random(history.seed))
         finally:
@@ -159,14 +159,13 @@ async def _play(told: Told, folder: Path) -> None:
 
 
 async def _recover(cluster: Cluster, random: Random) -> None:
-    """All studies end that can, and no node finds a fault in itself; what operators were told is what happened."""
+    """Check that all runnable studies finish, no node reports a fault, and replies to operators match the effects."""
     await end_all(cluster, random)
     cluster.witness.check_residuals(cluster.lineage, cluster.up)
     cluster.invariants.effects.check()
 
 
 def play(seed: int) -> Told:
-    """Play one history."""
     told = Told(History.of(seed))
     with tempfile.TemporaryDirectory(prefix="history.", dir=_memory()) as folder:
         try:
@@ -177,8 +176,8 @@ def play(seed: int) -> Told:
 
 
 def _memory() -> str | None:
-    """Return where files are in memory, if there is such a place."""
-    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - the folder's name is not to be guessed
+    """Return a RAM-backed directory, if there is one."""
+    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - tempfile picks a random name
 
 
 def _played(seeds: range, processes: int) -> Iterator[Told]:
@@ -190,15 +189,15 @@ def _played(seeds: range, processes: int) -> Iterator[Told]:
 
 
 def main() -> None:
-    """Play histories, and say how many a minute; end with 1 if one failed."""
+    """Run histories and print the throughput. Exit with status 1 if any failed."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--histories", type=int, default=100, help="play so many (default: 100)")
-    parser.add_argument("--seed", type=int, default=0, help="beginning with this one")
+    parser.add_argument("--histories", type=int, default=100, help="number of histories (default: 100)")
+    parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--story", action="store_true", help="print what happened, and what the nodes logged")
+    parser.add_argument("--story", action="store_true", help="print the events and the nodes' logs")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
-        # The order of a set of names would be another one in each process, and with it the history.
+        # Without a fixed hash seed, the order of sets, and thus the history, would differ between processes.
         command = [sys.executable, "-m", "tests.virtual.chaos", *sys.argv[1:]]
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606 - no shell is needed
     seeds = range(options.seed, options.seed + options.histories)
@@ -208,10 +207,10 @@ def main() -> None:
         if told.failure or options.story:
             print(told, flush=True)
         if number % 100 == 0:
-            print(f"{number} of {len(seeds)} histories played, {failed} failed", file=sys.stderr, flush=True)
+            print(f"{number} of {len(seeds)} histories run, {failed} failed", file=sys.stderr, flush=True)
     a_minute = 60 * len(seeds) / (time.monotonic() - began)
-    print(f"{len(seeds) - failed} histories hold, {failed} failed; {rounds} rounds in {virtual_s:.0f} virtual s")
-    print(f"{a_minute:.0f} histories a minute")
+    print(f"{len(seeds) - failed} histories passed, {failed} failed; {rounds} rounds in {virtual_s:.0f} virtual s")
+    print(f"{a_minute:.0f} histories per minute")
     sys.exit(bool(failed))
 
 

@@ -1,4 +1,4 @@
-"""A cluster of whole nodes on virtual time, watched: the invariants are checked while a test waits."""
+"""A cluster of full nodes on virtual time. The invariants are checked whenever a test waits."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ import msgspec
 
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.model_metadata import GlobalModel
-from appliance.common.settings import Rounds, TaskSettings
+from appliance.common.settings import Consensus, Rounds, TaskSettings
 from appliance.common.study import Study
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
@@ -44,35 +44,39 @@ _CODE = Path(__file__).parent
 TOY = TaskSettings(name="toy:make", code=code_digest("toy:make", _CODE))
 WIDE_TOY = TaskSettings(name="toy:make_wide", code=TOY.code)
 QUICK = Rounds(interval_s=0.0, deadline_s=60.0)
+SLOW_HEARTBEATS = Consensus(heartbeat_interval_s=0.6, election_timeout_s=1.8)
+"""At the product's default interval, heartbeats take over half of a test's CPU time."""
+DEFAULT_PLAN: dict[str, Any] = {"task": TOY, "rounds": QUICK, "base_port": 20_000, "code": _CODE}
+"""Default arguments of ``ClusterPlan``. For the tests in this package, conftest.py adds ``SLOW_HEARTBEATS``."""
 START_S = 0.05
 EVERY_OTHER_MINUTE = tuple(
     f"{hour}:{minute:02}-{hour}:{minute + 1:02}" for hour in (11, 12) for minute in range(0, 60, 2)
 )
-"""Training hours; virtual time begins at noon."""
+"""Training hours. Virtual time starts at noon."""
 TICK_S = 0.2
-"""Of nodes, here: twice as long as elsewhere, since ticks are much of what a history costs."""
+"""The nodes' tick interval: twice the product's, because ticks take much of a simulation's CPU time."""
 STEP_S = 0.1
-"""How often the invariants are checked."""
+"""The interval between invariant checks."""
 
 
 def quick_training_s(random: Random, _: NodeName) -> float:
-    """Return how long a training takes where nothing else is said."""
+    """Draw the default training time."""
     return random.uniform(0.25, 0.75)
 
 
 class Cluster:
-    """Nodes by name, each alive or not. Use ``running``.
+    """Running and stopped nodes, by name. Create it with ``running``.
 
     Attributes:
-        skew: how far a node's wall clock is ahead of the true time.
-        full: the nodes whose disks are full.
-        lives: the nodes that run.
-        batches: in how many mini-batches a node trains an epoch, if not in ``BATCHES``.
-        states: where each node's state is; the next life begins with it.
-        log: what all nodes logged.
-        plans: the studies that a history may start.
-        asked: what operators wait for.
-        bugs: exceptions that would have ended a node; a test fails with the first.
+        skew: the offset of each node's wall clock from the true time.
+        full_disks: the nodes whose disks are full.
+        processes: the running nodes.
+        batches: the mini-batches per epoch, for nodes that do not use ``BATCHES``.
+        state_dirs: the state directory with which each node starts next.
+        log: the log lines of all nodes.
+        planned_studies: the studies that a chaos history may start.
+        pending_requests: operator requests submitted in the background.
+        bugs: unexpected exceptions and invariant violations. The test fails with the first.
     """
 
     def __init__(
@@ -84,19 +88,19 @@ class Cluster:
         compact_after: int = SNAPSHOT_INTERVAL_ENTRIES,
         **plan: Any,
     ) -> None:
-        """Make the nodes' folders.
+        """Create the nodes' directories.
 
         Args:
-            training_s: how long a training takes.
-            compact_after: committed entries after which consensus makes a snapshot of them.
-            plan: what ``ClusterPlan`` takes.
+            training_s: draws the duration of a training run.
+            compact_after: the number of committed entries between consensus snapshots.
+            plan: arguments of ``ClusterPlan``.
         """
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
         self.loop, self.random = loop, Random(seed)
         self.network = Network(loop, seed)
         self.folder = folder
-        settings = {"task": TOY, "rounds": QUICK, "base_port": 20_000, "code": _CODE, **plan}
+        settings = {**DEFAULT_PLAN, **plan}
         self.configs = {
             config.node: config for config in map(load, create_cluster(folder / "c", ClusterPlan(**settings)))
         }
@@ -117,7 +121,7 @@ class Cluster:
         self._copies = 0
         self._keys = itertools.count()
 
-    # --- what happens to nodes ---------------------------------------------------------------------------------------
+    # --- node lifecycle and configuration -----------------------------------------------------------------------------
 
     def start(self, *names: NodeName) -> None:
         """Start these nodes, or all that are down."""
@@ -135,7 +139,7 @@ class Cluster:
             life.task = self.loop.create_task(self._live(life), name=name, context=life.context)
 
     def kill(self, name: NodeName) -> None:
-        """As ``kill -9``: the disk stays as it is at this moment, and all else is gone."""
+        """Simulate ``kill -9``: the disk keeps its current content, and all other state is lost."""
         life = self.lives.pop(name)
         assert life.task is not None
         self.states[name] = state = self.copy(name, life.config.state)
@@ -149,17 +153,17 @@ class Cluster:
         self.loop.call_soon(life.task.cancel)
 
     async def stop(self, name: NodeName) -> None:
-        """As SIGTERM; returns when the node has ended."""
+        """Simulate SIGTERM, and wait until the node has exited."""
         life = self.lives[name]
         assert life.task is not None
         life.stop.set()
         await asyncio.wait([life.task])
-        if self.lives.get(name) is life:  # it may have died while it stopped
+        if self.lives.get(name) is life:  # it may have crashed during shutdown
             life.task.result()
             del self.lives[name]
 
     def copy(self, name: NodeName, state: Path | None = None) -> Path:
-        """Return a copy of a node's state folder: a backup."""
+        """Back up a node's state directory, and return the path of the copy."""
         self._copies += 1
         copy = self.folder / f"{name}.{self._copies}"
         if (state or self.states[name]).exists():
@@ -167,17 +171,17 @@ class Cluster:
         return copy
 
     def files_are_damaged(self) -> None:
-        """A test says that it damages files: models (invariant 3) and finished updates (invariant 5) may be lost."""
+        """Allow the loss of models (invariant 3) and updates (invariant 5), for a test that damages files."""
         self.invariants.disks_are_sound = False
         self.witness.finished.clear()
 
     def change(self, names: Iterable[NodeName], **sections: Any) -> None:
-        """Give nodes other settings; they take effect at the next start."""
+        """Replace configuration sections of these nodes. Takes effect at the next start or reload."""
         for name in names:
             self.configs[name] = msgspec.structs.replace(self.configs[name], **sections)
 
     def change_trainer(self, name: NodeName, **settings: Any) -> None:
-        """Have one site's trainer work by other settings from its next start on."""
+        """Change a site's trainer settings. Takes effect at the next start or reload."""
         self.change([name], trainer=msgspec.structs.replace(self.configs[name].trainer, **settings))
 
     async def _live(self, life: Life) -> None:
@@ -214,7 +218,7 @@ class Cluster:
             return true + self.skew.get(life.name, timedelta())
 
         notifier = Notifier()
-        # So that no two nodes ever do something at the same instant: their order would be a matter of chance.
+        # Stagger the starts: simultaneous events on two nodes would run in an undefined order.
         await asyncio.sleep(life.random.uniform(0, START_S))
         try:
             await run_with_full_disk_retry(
@@ -229,47 +233,47 @@ class Cluster:
                 notifier._notifier.socket.close()
 
     def note(self, text: str) -> None:
-        """Add a line of the test's own to the log."""
+        """Add a line from the test itself to the log."""
         self.log.append(Line(self.loop.time(), "", logging.INFO, text))
 
-    # --- what can be seen --------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     def __getitem__(self, name: NodeName) -> RunningNode:
-        """Return a node that runs and is up."""
+        """Return a node that has finished starting."""
         node = self.lives[name].node
         assert node is not None, f"{name} is not up"
         return node
 
     @property
     def up(self) -> dict[NodeName, RunningNode]:
-        """The nodes that run and are up."""
+        """The running nodes that have finished starting."""
         return {name: life.node for name, life in self.lives.items() if life.node is not None}
 
     @property
     def leader(self) -> NodeName | None:
-        """The aggregator of the latest term, if there is one now."""
+        """The active leader with the highest term, if any."""
         leading = [(node._core.term, name) for name, node in self.up.items() if node._core.is_leading]
         return max(leading)[1] if leading else None
 
     @property
     def majority(self) -> int:
-        """So many nodes hold what is committed. Members come and go: the smallest cluster that a node knows counts."""
+        """The majority of the smallest voter set that any node knows, since the membership can change."""
         sizes = [len(node._services.consensus.status().membership.voters) for node in self.up.values()]
         return min(filter(None, sizes), default=len(self.configs)) // 2 + 1
 
     def faults(self) -> dict[NodeName, list[str]]:
-        """Return what ``status`` says is wrong, of the nodes that have something to say."""
+        """Return the faults in ``status``, for each node that has any."""
         found = {name: node.status().faults for name, node in self.up.items()}
         return {name: faults for name, faults in found.items() if faults}
 
     def said(self, text: str, *names: NodeName) -> list[Line]:
-        """Return the log's lines that have this in them, of these nodes or of all."""
+        """Return the log lines that contain ``text``, from these nodes or from all."""
         return [line for line in self.log if text in line.text and (not names or line.node in names)]
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     async def until(self, condition: Callable[[], object], within_s: float = 120.0) -> None:
-        """Let virtual time pass until something holds; the invariants are checked meanwhile."""
+        """Advance virtual time until the condition holds, checking the invariants at each step."""
         end = self.loop.time() + within_s
         while True:
             self.check()
@@ -279,18 +283,18 @@ class Cluster:
             await asyncio.sleep(STEP_S)
 
     async def led(self) -> NodeName:
-        """Wait for an aggregator, and return its name."""
+        """Wait for a leader, and return its name."""
         await self.until(lambda: self.leader)
         assert self.leader is not None
         return self.leader
 
     async def run(self, seconds: float) -> None:
-        """Let virtual time pass."""
+        """Advance virtual time."""
         end = self.loop.time() + seconds
         await self.until(lambda: self.loop.time() >= end, within_s=seconds + 1)
 
     async def reaches(self, round_: int, *names: NodeName, within_s: float = 120.0) -> None:
-        """Wait until these nodes, or all that run, know what came of this round."""
+        """Wait until these nodes, or all running nodes, have applied this round's result."""
 
         def reached() -> bool:
             wanted = names or tuple(self.lives)
@@ -299,7 +303,7 @@ class Cluster:
         await self.until(reached, within_s)
 
     async def advances(self, rounds: int, *names: NodeName, within_s: float = 120.0) -> None:
-        """Wait until so many more rounds are committed than are now, and known to these nodes or to all that run."""
+        """Wait until these nodes, or all running nodes, have applied ``rounds`` more rounds."""
         await self.reaches(len(self.lineage) - 1 + rounds, *names, within_s=within_s)
 
     def _picture(self) -> str:
@@ -313,40 +317,40 @@ class Cluster:
     # --- the invariants ----------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Check all that must hold at any time."""
+        """Raise if a node has crashed or an invariant is violated."""
         if self.bugs:
             raise self.bugs[0]
         for name, life in self.lives.items():
             assert life.task is not None
             if life.task.done() and not life.stop.is_set():
                 life.task.result()
-                raise AssertionError(f"{name} has ended")
+                raise AssertionError(f"{name} exited unexpectedly")
         self.invariants.check()
 
     @property
     def lineage(self) -> list[GlobalModel]:
-        """Everything that was ever committed, of all studies: one model or tally for each round."""
+        """The committed results of all studies: one model or final evaluation per round."""
         return self.invariants.lineage
 
     def holds(self, name: NodeName, model: GlobalModel) -> bool:
-        """Tell whether a model's bytes are on a node's disk, alive or not."""
+        """Return whether a model is on a node's disk, even if the node is down."""
         life = self.lives.get(name)
         state = self.states[name] if life is None else life.config.state
         return os.path.exists(f"{state}/models/{model.digest.removeprefix('sha256:')}.safetensors")
 
-    # --- what nodes say ----------------------------------------------------------------------------------------------
+    # --- log and exception capture ------------------------------------------------------------------------------------
 
     def hear(self, record: logging.LogRecord) -> None:
-        """Keep a line of a living node's log."""
+        """Record a log line, unless its node was killed."""
         life = present_life.get()
         if life is not None and not life.disk.dead:
             self.log.append(Line(self.loop.time(), life.name, record.levelno, record.getMessage()))
 
     def take_bug(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """The event loop caught an exception that nobody expected."""
+        """Record an unhandled exception from the event loop."""
         handle, error = context.get("handle"), context.get("exception")
         life = present_life.get() if handle is None else handle._context.get(present_life)
-        # What the system reports, such as a full disk, is no bug (``stop_on_bugs``).
+        # An OS error, such as a full disk, is not a bug (``stop_on_bugs``).
         if (life is None or not life.disk.dead) and error is not None and not isinstance(error, OSError):
             self.bugs.append(error)
 
@@ -361,14 +365,14 @@ class _Listener(logging.Handler):
 
 
 def _next_monday() -> datetime:
-    """Return the coming Monday's noon: training hours then mean the same whenever a history is replayed."""
+    """Return noon of next Monday, so that training hours behave the same in every replay."""
     today = datetime.now().astimezone().replace(hour=12, minute=0, second=0, microsecond=0)
     return today + timedelta(days=7 - today.weekday())
 
 
 @contextlib.asynccontextmanager
 async def running(folder: Path, *, start: bool = True, **settings: Any) -> AsyncIterator[Cluster]:
-    """Make a cluster, start its nodes, and end whatever is left of them."""
+    """Create a cluster, start its nodes, and cancel all remaining tasks on exit."""
     cluster = Cluster(folder, **settings)
     handler = _Listener(cluster.hear)
     logger = logging.getLogger("appliance")

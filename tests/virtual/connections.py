@@ -1,4 +1,4 @@
-"""Connections between virtual nodes, as TCP and TLS make them: in order, and what gets lost holds up all behind it."""
+"""Simulated TCP and TLS connections between virtual nodes: ordered, with head-of-line blocking after packet loss."""
 
 import asyncio
 import errno
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from tests.virtual.network import Network, VirtualMesh
 
 RESENT_AFTER_S = 0.2
-"""What was lost is sent again after so long (TCP_THIN_LINEAR_TIMEOUTS)."""
+"""The retransmission timeout, which is constant (TCP_THIN_LINEAR_TIMEOUTS)."""
 
 
 class Wire(asyncio.Transport):
     """One end of a connection.
 
     Attributes:
-        other: the other end.
-        owner: whose end it is.
-        context: in which what comes is dealt with, so that it is known whose lines are whose.
+        other: the remote end.
+        owner: the node at this end.
+        context: the context in which incoming data is handled, so that log lines are attributed to the owner.
     """
 
     other: "Wire"
@@ -46,7 +46,7 @@ class Wire(asyncio.Transport):
         self._ended = False
 
     def prove(self, peer: NodeName, serial: int, kind: str) -> None:
-        """Say whose certificate the other side has shown, and what the connection is for."""
+        """Set the peer certificate and the ALPN protocol, as a TLS handshake would."""
         self._extra = {
             "peercert": {"serialNumber": f"{serial:X}", "subjectAltName": (("DNS", peer),)},
             "ssl_object": SimpleNamespace(selected_alpn_protocol=lambda: kind),
@@ -67,10 +67,10 @@ class Wire(asyncio.Transport):
         return self._ended
 
     def pause_reading(self) -> None:
-        """Nothing here comes fast enough."""
+        """Do nothing: flow control is not simulated."""
 
     def resume_reading(self) -> None:
-        """See above."""
+        """Do nothing: flow control is not simulated."""
 
     def write(self, data: Any) -> None:
         if self._ended:
@@ -82,30 +82,30 @@ class Wire(asyncio.Transport):
         at = self._used_at + network.delay(*way)
         while network.chance(*way).random() < network.loss:
             at += RESENT_AFTER_S
-        self._arrives_at = max(self._arrives_at + 1e-9, at)  # the loop keeps no order among equal times
+        self._arrives_at = max(self._arrives_at + 1e-9, at)  # the loop does not order equal times
         network.loop.call_at(self._arrives_at, self._arrive, bytes(data))
 
     def close(self) -> None:
         self.abort()
 
     def abort(self, *, is_dead: bool = False) -> None:
-        """End it; a dead node learns nothing of it, and its system tells the other side."""
+        """Close the connection. A killed node gets no callback, but its kernel resets the remote end."""
         if not self._ended:
             if is_dead:
                 self._protocol = asyncio.Protocol()
             self.end()
             if self._is_open:
                 delay = self._network.delay(self.owner, self.other.owner)
-                self._network.loop.call_later(delay, self.other.end, ConnectionResetError("it hung up"))
+                self._network.loop.call_later(delay, self.other.end, ConnectionResetError("closed by the peer"))
 
     def end(self, error: Exception | None = None) -> None:
-        """Tell the protocol that it is over, once."""
+        """Call the protocol's ``connection_lost``, at most once."""
         if not self._ended:
             self._ended = True
             self._network.wires.pop(self, None)
             self._network.loop.call_soon(self._protocol.connection_lost, error, context=self.context)
 
-    # --- on the way --------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     @property
     def _is_open(self) -> bool:
@@ -120,7 +120,7 @@ class Wire(asyncio.Transport):
             self._deliver()
 
     def _deliver(self) -> None:
-        """Hand over what has come, or try again for as long as TCP does."""
+        """Deliver the queued data, or retransmit until the TCP timeout."""
         loop = self._network.loop
         while self._stalled and self._is_open and not self._ended:
             self._stalled_at = None
@@ -136,13 +136,13 @@ class Wire(asyncio.Transport):
 
 
 class VirtualDialler:
-    """As ``appliance.mesh.dialer.TlsDialler``."""
+    """Fake of ``appliance.mesh.dialer.TlsDialler``."""
 
     def __init__(self, mesh: "VirtualMesh", network: "Network") -> None:
         self._mesh, self._network = mesh, network
 
     def set_identity(self, identity: NodeIdentity) -> None:
-        """The mesh has it."""
+        """Do nothing: the identity is read from the mesh."""
 
     async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         network, mesh = self._network, self._mesh
@@ -150,7 +150,7 @@ class VirtualDialler:
         if not network.takes(me, peer):
             await asyncio.sleep(DIAL_TIMEOUT_S)
             raise TimeoutError
-        await asyncio.sleep(2 * (network.delay(me, peer) + network.delay(peer, me)))  # TCP's handshake and that of TLS
+        await asyncio.sleep(2 * (network.delay(me, peer) + network.delay(peer, me)))  # TCP and TLS handshakes
         other = network.meshes.get(peer)
         if other is None or network.meshes.get(me) is not mesh:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"[Errno {errno.ECONNREFUSED}]")
@@ -168,7 +168,7 @@ class VirtualDialler:
     async def start_inner_tls(
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
-        """Each says its name, and is believed."""
+        """Exchange node names in place of a TLS handshake."""
         assert isinstance(outer, Wire)
         held = BufferedConnection()
         outer.set_protocol(held)
@@ -180,7 +180,7 @@ class VirtualDialler:
             name, theirs = msgspec.json.decode(await held.read_exactly(length))
         other = self._network.meshes.get(name)
         if other is None or peer not in {None, name}:
-            raise ConnectionResetError("it hung up")
+            raise ConnectionResetError("closed by the peer")
         _check(self._mesh, other)
         outer.prove(name, other.identity.serial, alpn if peer else theirs)
         held.hand_over(protocol)

@@ -1,4 +1,4 @@
-"""Durable writes of virtual nodes: counted, and made to fail or to be the last thing that a node does."""
+"""Counts the writes of virtual nodes, and injects a write error or a crash at a chosen write."""
 
 import contextlib
 import errno
@@ -13,12 +13,12 @@ from appliance.common.ids import NodeName
 
 @dataclass
 class Disk:
-    """The state folder of one life of a node.
+    """The state directory of one node process.
 
     Attributes:
-        writes: the times that something became durable so far.
-        die_at: the node dies when ``writes`` gets there; ``die`` keeps what is on the disk at that moment.
-        full: names the nodes for which every write fails for want of space.
+        writes: the number of write points passed so far.
+        crash_at: the write point at which ``crash`` is called, which preserves the disk's content at that moment.
+        full: the nodes whose writes all fail with ENOSPC.
     """
 
     name: NodeName
@@ -30,7 +30,7 @@ class Disk:
     dead: bool = False
 
     def write(self) -> None:
-        """Something is about to be written, or has just become durable. Raises OSError if it can't be."""
+        """Pass a write point: before a write, or after a sync or rename. Raises OSError to inject a fault."""
         self.writes += 1
         if self.die_at is not None and self.writes >= self.die_at:
             self.die_at = None
@@ -43,17 +43,17 @@ class Disk:
 
 @dataclass
 class Disks:
-    """All nodes' disks. Stands between the product and the system's calls that make something durable."""
+    """The disks of all nodes. Intercepts the system calls that write files and make them durable."""
 
     disks: list[Disk] = field(default_factory=list)
 
     @contextlib.contextmanager
     def watched(self) -> Iterator[None]:
-        """Have every fsync and every rename in a node's folder pass its ``Disk``, before and after."""
+        """Call ``Disk.write`` before each write in a node's directory, and before and after each fsync and rename."""
         real = {name: getattr(os, name) for name in ("fsync", "fdatasync", "replace", "write")}
         try:
             for name in ("fsync", "fdatasync"):
-                # The page cache outlives a killed process, so there is nothing to wait for.
+                # The page cache survives a killed process, so no real sync is needed.
                 setattr(os, name, self._guarded(lambda _: None, _path_of, twice=True))
             os.replace = self._guarded(real["replace"], os.fspath, twice=True)
             os.write = self._guarded(real["write"], _path_of, twice=False)

@@ -1,4 +1,4 @@
-"""What a node has told others to be durable here, compared with its disk at the moment of its death."""
+"""Checks that all state that a node has acknowledged is on its disk when it crashes."""
 
 import shutil
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ from appliance.storage.wal import ConsensusLog
 
 
 class Promises:
-    """Listens to one life of a node."""
+    """Records the votes and acknowledgements that one node process sends."""
 
     def __init__(self, name: NodeName, node: RunningNode) -> None:
         self._name = name
@@ -60,17 +60,17 @@ class Promises:
                 self._sure = max(self._sure, claim.mark.entry_id)
 
     def check(self, state: Path) -> None:
-        """Compare what was promised with what is left. Raises AssertionError."""
+        """Raise AssertionError if acknowledged state is missing from the state directory."""
         core = self._node._core
         missing = core.stored - ModelStore(state / "models").digests()
-        assert not missing, f"{self._name} said that it stores {missing}, and they are gone"
+        assert not missing, f"{self._name} reported models {missing} as stored, but they are missing"
         kept, found = core.participant._pending_update, UpdateStore(state / "update").get()
         is_kept = kept is None or (not isinstance(found, Absent) and found.round >= kept.round)
-        assert is_kept, f"{self._name} finished an update for round {kept and kept.round}, and it is gone"
+        assert is_kept, f"{self._name} lost its finished update for round {kept and kept.round}"
         self._check_log(state / "consensus")
 
     def _check_log(self, folder: Path) -> None:
-        copy = folder.with_name("consensus.looked-at")  # to open a log may mend it, which the node is to do itself
+        copy = folder.with_name("consensus.inspected")  # opening a log may repair it, which is the node's job
         shutil.copytree(folder, copy)
         with ConsensusLog(copy) as file:
             vote, log = (
@@ -79,12 +79,14 @@ class Promises:
             )
         shutil.rmtree(copy)
         (voted_in, candidate), (term, index) = self._vote, self._appended
-        assert vote.term >= max(voted_in, term), f"{self._name} went back to term {vote.term}"
+        assert vote.term >= max(voted_in, term), f"{self._name} regressed to term {vote.term}"
         is_same = vote.term > voted_in or vote.voted_for == candidate
-        assert is_same, f"{self._name} voted for {candidate} in term {voted_in}, and forgot it"
+        assert is_same, f"{self._name} lost its vote for {candidate} in term {voted_in}"
         is_there = vote.term > term or log.last_index >= index
-        assert is_there, f"{self._name} had entries up to {index}, and has {log.last_index}"
+        assert is_there, f"{self._name} acknowledged entries up to {index}, but its log ends at {log.last_index}"
         is_there = log.last_term > self._held.term or log.matches(self._held)
-        assert is_there, f"{self._name} signed that it holds {self._held}, and holds {log.last_point}"
+        assert is_there, f"{self._name} signed a prepare for {self._held}, but its log ends at {log.last_point}"
         proven = NULL_ENTRY_ID if vote.proof is None else vote.proof.claim.mark.entry_id
-        assert proven >= self._sure, f"{self._name} signed that it knows {self._sure} to be proven, and knows {proven}"
+        assert proven >= self._sure, (
+            f"{self._name} signed a commit for {self._sure}, but its prepared point is {proven}"
+        )

@@ -1,4 +1,4 @@
-"""What may happen to a cluster, by name. ``chaos`` chooses among it, and ``make_peace`` mends all of it."""
+"""The faults and repairs from which ``chaos`` draws. ``clear_all_faults`` undoes all faults."""
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
@@ -11,21 +11,21 @@ from tests.virtual.cluster import Cluster
 from tests.virtual.operators import ask, begin, remove
 
 Deed = Callable[[Cluster, Random], Awaitable[str]]
-"""Does one thing, and says what; with nobody to do it to, it does nothing."""
+"""Performs one action and returns its description. Does nothing if there is no suitable target."""
 
 NOTHING = "nothing"
 LONG_S = 30.0
 
 
 def _anybody(cluster: Cluster, random: Random) -> NodeName | None:
-    """Choose a node that runs; the leader half of the time, since most depends on it."""
+    """Choose a running node, preferring the leader half of the time because its failure matters most."""
     if cluster.leader is not None and random.random() < 0.5:
         return cluster.leader
     return random.choice(sorted(cluster.up)) if cluster.up else None
 
 
 def _group(cluster: Cluster, random: Random) -> tuple[list[NodeName], list[NodeName]]:
-    """Part the nodes into two groups."""
+    """Split the nodes into two random groups."""
     names = sorted(cluster.configs)
     random.shuffle(names)
     size = random.randint(1, len(names) - 1)
@@ -46,7 +46,7 @@ async def _kill_at_write(cluster: Cluster, random: Random) -> str:
         return NOTHING
     disk, writes = cluster.lives[name].disk, random.randint(1, 60)
     disk.die_at = disk.writes + writes
-    return f"{name} will die at its durable write {disk.die_at}"
+    return f"{name} will crash at write {disk.die_at}"
 
 
 async def _stop(cluster: Cluster, random: Random) -> str:
@@ -69,29 +69,29 @@ async def _restart(cluster: Cluster, random: Random) -> str:
 async def _cut(cluster: Cluster, random: Random) -> str:
     some, others = _group(cluster, random)
     cluster.network.part(some, others)
-    return f"{some} and {others} are cut off from each other"
+    return f"{some} and {others} are partitioned"
 
 
 async def _cut_one_way(cluster: Cluster, random: Random) -> str:
     some, others = _group(cluster, random)
     cluster.network.cut(some, others)
-    return f"nothing gets from {some} to {others}"
+    return f"packets from {some} to {others} are dropped"
 
 
 async def _hang_up(cluster: Cluster, random: Random) -> str:
     cluster.network.hang_up()
-    return "a firewall ends all connections"
+    return "a firewall resets all connections"
 
 
 async def _close_sites(cluster: Cluster, random: Random) -> str:
     closed = random.sample(sorted(cluster.configs), random.randrange(1, len(cluster.configs)))
     cluster.network.closed = frozenset(closed)
-    return f"{', '.join(closed)} can't be dialled any more"
+    return f"{', '.join(closed)} become outbound-only"
 
 
 async def _heal(cluster: Cluster, random: Random) -> str:
     cluster.network.heal()
-    return "the network works"
+    return "the network is healed"
 
 
 async def _spoil_network(cluster: Cluster, random: Random) -> str:
@@ -111,48 +111,48 @@ async def _fill_disk(cluster: Cluster, random: Random) -> str:
 
 async def _free_disks(cluster: Cluster, random: Random) -> str:
     cluster.full.clear()
-    return "there is space on each disk"
+    return "all disks have free space"
 
 
 async def _set_clock(cluster: Cluster, random: Random) -> str:
-    """By half an hour at most: no certificate begins or ends by that, and ``EVERY_OTHER_MINUTE`` stays as it is."""
+    """Skew a clock by an even number of minutes, up to 30, which affects no certificate and no training hours."""
     name = random.choice(sorted(cluster.configs))
     cluster.skew[name] = cluster.skew.get(name, timedelta()) % timedelta(minutes=2) + timedelta(
         minutes=2
     ) * random.randint(-15, 14)
-    return f"the clock of {name} is set wrong by {cluster.skew[name]}"
+    return f"the clock of {name} is skewed by {cluster.skew[name]}"
 
 
 async def _set_clock_far(cluster: Cluster, random: Random) -> str:
     name = random.choice(sorted(cluster.configs))
     cluster.skew[name] = cluster.skew.get(name, timedelta()) + timedelta(days=365 * random.choice((-3, 3)))
-    return f"the clock of {name} is set wrong by three years"
+    return f"the clock of {name} is skewed by three years"
 
 
 async def _resign(cluster: Cluster, random: Random) -> str:
     name = random.choice(sorted(cluster.up) or [""])
-    return f"{name} is to have the leader resign: {cluster[name].resign() or 'yes'}" if name else NOTHING
+    return f"{name} asks the leader to resign: {cluster[name].resign() or 'yes'}" if name else NOTHING
 
 
 async def _deny_a_sum(cluster: Cluster, random: Random) -> str:
-    """A leader that lies can read a sum alone, say that it was spoilt, and have the round again without somebody."""
+    """Act as a Byzantine leader: unmask a sum alone, declare it invalid, and repeat the round without one site."""
     leader = cluster.leader
     if leader is None or cluster[leader]._core.aggregator.phase is not AggregatorPhase.UNMASKING:
         return NOTHING
     core, conductor = cluster[leader]._core, cluster[leader]._dispatcher
     now = Monotonic(cluster.loop.time())
-    conductor._dispatch(core.aggregator.on_invalid_sum(core.term, core.studies.next_round, "a lie", now))
+    conductor._dispatch(core.aggregator.on_invalid_sum(core.term, core.studies.next_round, "a false claim", now))
     others = sorted(cluster.lives.keys() - {leader})
     if others:
         cluster.kill(random.choice(others))
-    return f"{leader} says that the sum of its round is spoilt"
+    return f"{leader} declares its round's sum invalid"
 
 
 async def _roll_back(cluster: Cluster, random: Random) -> str:
     name, version = _anybody(cluster, random), random.randrange(len(cluster.lineage) or 1)
     if name is None:
         return NOTHING
-    return begin(cluster, f"{name} asks to go back to version {version}", ask(cluster, name, RollBack(version)))
+    return begin(cluster, f"{name} requests a rollback to version {version}", ask(cluster, name, RollBack(version)))
 
 
 async def _remove_member(cluster: Cluster, random: Random) -> str:
@@ -200,11 +200,11 @@ MISCHIEF: dict[str, Deed] = {
 }
 
 MENDING = frozenset({"restart", "heal", "free the disks", "add members"})
-"""What is no mischief, but the end of some."""
+"""The entries of ``FAULTS`` that undo a fault."""
 
 
 async def make_peace(cluster: Cluster) -> None:
-    """Mend all, answer all operators, and wait until every node is a member that votes."""
+    """Undo all faults, wait for all operator requests, and wait until every node is a voter."""
     cluster.network.heal()
     cluster.network.delay_s = (0.001, 0.003)
     cluster.full.clear()
@@ -217,12 +217,12 @@ async def make_peace(cluster: Cluster) -> None:
     random = Random(0)
     end = cluster.loop.time() + LONG_S
     while cluster.loop.time() < end:
-        await cluster.run(0.5)  # also at first: a removal may be on its way
+        await cluster.run(0.5)  # before the first check too: a removal may be in flight
         leader = cluster.leader
         if leader is not None and cluster[leader].members().voters.keys() == cluster.configs.keys():
             if all(leader in node.members().voters for node in cluster.up.values()):
                 return
-            # A node that has missed how the leader became a member does not listen to it.
+            # A node that missed the leader's addition to the cluster ignores that leader.
             cluster[leader].resign()
         await _add_members(cluster, random)
-    raise AssertionError(f"not every node votes {LONG_S:g} s after peace")
+    raise AssertionError(f"not every node is a voter {LONG_S:g} s after the faults were cleared")

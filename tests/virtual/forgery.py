@@ -1,4 +1,4 @@
-"""Changes a field of a log entry to another value of its type. It knows the types, and nothing of the validator."""
+"""Mutates a field of a log entry to another value of its type, independently of the entry validator."""
 
 import msgspec
 from msgspec import inspect
@@ -9,10 +9,10 @@ from appliance.raft.membership import Membership, check_membership
 
 
 def change_field(value, name, random, strings):
-    """Return a struct that differs in one field and can still be decoded; None if no such value was found.
+    """Return a copy that differs in one field and still decodes, or None if no such value was found.
 
     Args:
-        strings: names and digests that occur in the cluster, because random text would not match their patterns.
+        strings: names and digests from the cluster, because random text would not match their patterns.
     """
     (field,) = (each for each in inspect.type_info(type(value)).fields if each.name == name)
     for _ in range(200):
@@ -29,7 +29,7 @@ def change_field(value, name, random, strings):
 
 
 def _draw(kind, old, random, strings):
-    """Return a value of a type, often a neighbour of ``old``."""
+    """Draw a value of a type, often close to ``old``."""
 
     def draw(kind, old=None):
         return _draw(kind, old, random, strings)
@@ -67,4 +67,4 @@ def _draw(kind, old, random, strings):
             return replace(old, **{field.name: draw(field.type, getattr(old, field.name))})
         case inspect.StructType():
             return kind.cls(**{field.name: draw(field.type) for field in kind.fields if field.required})
-    raise TypeError(f"no values of {kind}")
+    raise TypeError(f"can't draw a value of {kind}")

@@ -1,4 +1,4 @@
-"""A member's certificate in the hands of a test: it hears all that the leader says, and sends what it likes."""
+"""A malicious member with a valid certificate: it receives the leader's messages and sends arbitrary ones."""
 
 import secrets
 from collections.abc import Callable
@@ -39,14 +39,14 @@ REPLY_SECRET = bytes(range(32))
 
 
 class Impostor:
-    """In the place of a node that does not run.
+    """Takes the identity of a node that is not running.
 
     Attributes:
-        mesh: what it sends with, once entered.
-        announcement, opening: what the leader said last.
-        token: its token of the open round.
-        receipts: the leader's answers to its updates.
-        models: how many models the leader has sent to it.
+        mesh: its mesh endpoint, usable inside ``async with``.
+        announcement, round_announcement: the leader's latest key announcement and round announcement.
+        token: its token for the open round.
+        receipts: the leader's replies to its updates.
+        models: the number of models received from the leader.
     """
 
     def __init__(self, cluster: Cluster, name: NodeName) -> None:
@@ -74,11 +74,11 @@ class Impostor:
 
     @property
     def is_ready(self) -> bool:
-        """Tell whether it knows the leader's key and a round, and has its token."""
+        """Whether it has the leader's key, a round announcement and a token."""
         return self.announcement is not None and self.opening is not None and self.token is not None
 
     def new_key(self) -> RSAPrivateKey:
-        """Return a key that nobody else has."""
+        """Return an unused key."""
         return self._keys.acquire_token_key()
 
     def _hear(self, _: NodeName, message: MeshMessage) -> None:
@@ -100,7 +100,7 @@ class Impostor:
                     self.models += 1
 
     def _hear_opening(self, opening: RoundAnnouncement) -> None:
-        """Ask for a token of each round, as everybody does."""
+        """Request a token for each new round, as an honest participant does."""
         if self.opening is None or self.opening.sealed != opening.sealed:
             self.token = None
             blinded = self._wallet.blind(*_token_key(opening))
@@ -108,7 +108,7 @@ class Impostor:
         self.opening = opening
 
     def signed(self, statement: LeaderKeyAnnouncement | RoundAnnouncement) -> SignedStatement:
-        """Sign with its own key what a leader might say."""
+        """Sign a leader's statement with the impostor's own key."""
         payload = encode(statement)
         return SignedStatement(payload, self.identity.certificate_der, self.identity.sign(payload))
 
@@ -122,7 +122,7 @@ class Impostor:
         token: Token | None = None,
         encoding: Encoding = "float32",
     ) -> Update:
-        """Make an update for the open round, with a reply key of its own."""
+        """Build an update for the open round, with a fresh reply key."""
         token = token or self.token
         assert self.opening is not None
         assert token is not None
@@ -146,11 +146,11 @@ class Impostor:
         )
 
     def send_sealed(self, content: bytes) -> None:
-        """Send anything to the leader, sealed as an update is."""
+        """Broadcast arbitrary content, encrypted for the leader like an update."""
         self.mesh.broadcast(EnvelopeMessage(self._seal(content, padded_length(len(content)))))
 
     def ask_for_model(self, digest: Digest, *, length: int = padded_length(0), by_way_of: NodeName = "") -> None:
-        """Ask the leader for a model; through another node, if one is named."""
+        """Request a model from the leader, optionally through a relay."""
         assert self.announcement is not None
         key = self.new_key()
         self._reply_keys[public_key_id(public_der(key))] = key
@@ -176,4 +176,4 @@ def _token_key(opening: RoundAnnouncement) -> tuple[RSAPublicKey, bytes]:
 
 
 Make = Callable[[], Update]
-"""Makes an update for the round that is open then."""
+"""Builds an update for the round that is open at the time of the call."""

@@ -1,4 +1,4 @@
-"""What must hold at any time in a cluster (docs/internals/architecture.md), as far as it can be seen from outside."""
+"""Checks the externally observable cluster invariants of docs/internals/architecture.md."""
 
 import hashlib
 from collections.abc import Sequence
@@ -17,21 +17,22 @@ from tests.virtual.request_effects import Effects, look
 if TYPE_CHECKING:
     from tests.virtual.cluster import Cluster
 
-STEPS_DOWN_WITHIN_S = 1.5
+STEP_DOWN_TIMEOUTS = 3
+"""A leader that is cut off from the majority must step down within this many election timeouts."""
 
 StudyKey = tuple[StudyName, NodeName, WallTime]
-"""Of a study: after it is deleted, there can be another one of its name."""
+"""Identifies a study. The name alone does not, because it can be reused after a deletion."""
 
 
 class Invariants:
-    """Remembers what was seen of a cluster, and compares the present with it.
+    """Records a cluster's history, and checks the current state against it.
 
     Attributes:
-        lineage: every model and tally that was ever committed, whatever its study: one for each round.
+        lineage: the committed results of all studies: one model or final evaluation per round.
         lineages: the models of each study that is not deleted.
-        effects: what came of each request.
-        leaders: of each term.
-        disks_are_sound: False once a test has damaged files on purpose; see ``Cluster.files_are_damaged``.
+        effects: the outcome of each operator request.
+        leaders: the leader of each term.
+        disks_are_intact: False once a test has damaged files on purpose; see ``Cluster.allow_file_loss``.
     """
 
     def __init__(self, cluster: "Cluster") -> None:
@@ -43,15 +44,15 @@ class Invariants:
         self.disks_are_sound = True
         self._majorities: dict[StudyKey, int] = {}
         self._majority_at_lock: dict[bytes, int] = {}
-        """By the roster: members may come before a locked sum is opened, and its updates are not counted again."""
+        """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
         self._summed: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
         self._alone_since: dict[NodeName, float] = {}
         self._states: dict[Index, tuple[bytes, bytes]] = {}
-        """What each committed entry is, and what all studies are after it; both hashed."""
+        """By log index: the hashes of the committed entry and of the state of all studies after it."""
         self._known = {_hash(Studies().encode())}
 
     def check(self) -> None:
-        """Raise AssertionError if something does not hold."""
+        """Raise AssertionError if an invariant is violated."""
         for name, node in self._cluster.up.items():
             self._check_leader(name, node)
         if self.disks_are_sound:
@@ -59,7 +60,7 @@ class Invariants:
                 self._check_holders(key)
 
     def watch(self, name: NodeName, node: RunningNode) -> None:
-        """Hear of each change of a node's role, and of each entry that it applies: much can pass between two checks."""
+        """Hook a node's role changes and applied entries, which periodic checks could miss."""
         observe, core = node._elections.observe, node._core
         commit, change, restore, all_committed = (
             core._apply_entry,
@@ -86,19 +87,19 @@ class Invariants:
             actions = commit(entry, now)
             try:
                 self._applied(name, entry, core.studies, changed)
-            except AssertionError as error:  # raised here, the product would take it for its own failure
+            except AssertionError as error:  # the product would handle a raised error as its own failure
                 self._cluster.bugs.append(error)
             return actions
 
         def watched_entries(entries: Sequence[Entry], now: Monotonic) -> list[Action]:
             actions = all_committed(entries, now)
-            if entries[-1].kind == "members":  # who wanted one of them to leave is forgotten then
+            if entries[-1].kind == "members":  # a membership change clears removal requests
                 self._known.add(_hash(core.studies.encode()))
             return actions
 
         def watched_restore(state: bytes, now: Monotonic) -> list[Action]:
             if _hash(state) not in self._known:
-                text = f"invariant 2: a snapshot brings {name} what nobody had committed"
+                text = f"invariant 2: {name} restored a snapshot that was never committed"
                 self._cluster.bugs.append(AssertionError(text))
             return restore(state, now)
 
@@ -116,20 +117,21 @@ class Invariants:
             self._alone_since.pop(name, None)
             return
         alone_s = self._cluster.loop.time() - self._alone_since.setdefault(name, self._cluster.loop.time())
-        assert alone_s < STEPS_DOWN_WITHIN_S, f"invariant 6: {name} still leads, {alone_s:.1f} s after it was cut off"
+        limit_s = STEP_DOWN_TIMEOUTS * node._config.consensus.election_timeout_s
+        assert alone_s < limit_s, f"invariant 6: {name} still leads, {alone_s:.1f} s after it was cut off"
 
-    # --- what is committed -------------------------------------------------------------------------------------------
+    # --- committed state ----------------------------------------------------------------------------------------------
 
     def _applied(self, name: NodeName, entry: Entry, studies: Studies, changed: tuple[RequestId, bytes] | None) -> None:
-        """A node has applied an entry: all that do so in the same place have the same studies then."""
+        """Check that all nodes have the same studies after applying the same entry."""
         found = _hash(entry.data), _hash(studies.encode())
         first = self._states.setdefault(entry.index, found)
-        assert first == found, f"invariant 2: {name} has other studies than others after entry {entry.index}"
+        assert first == found, f"invariant 2: the studies of {name} diverge after entry {entry.index}"
         if studies.masked_sum is not None:
             self._majority_at_lock.setdefault(studies.masked_sum.roster, self._cluster.majority)
             self._check_sum(studies.masked_sum, studies.by_name[studies.masked_sum.study])
         if found[1] in self._known:
-            return  # nothing has changed, or another node was the first here
+            return  # unchanged, or already checked on another node
         self._known.add(found[1])
         if changed is not None:
             self.effects.applied(changed[0], studies, changed[1])
@@ -137,7 +139,7 @@ class Invariants:
         self.lineages = lineages
 
     def _check_sum(self, locked: MaskedSum, state: StudyState) -> None:
-        """Two sums on one model with other sites in them would tell what a single site has."""
+        """Check that all sums on a base model have the same sites: their difference would reveal one site's data."""
         sites = self._summed.setdefault((state.started_by, state.started_at, locked.base), locked.members)
         assert sites == locked.members or state.study.privacy.trusted_sites, f"two sums on {locked.base}"
 
@@ -146,17 +148,17 @@ class Invariants:
         lineage = self.lineages.get(key, [])
         last = state.lineage.entries[-1] if state.lineage.head else None
         if last is None or last.round < len(self.lineage):
-            assert (last is None) == (not lineage), f"invariant 2: the lineage of {key} went back"
+            assert (last is None) == (not lineage), f"invariant 2: the lineage of {key} regressed"
             return lineage
-        assert last.round == len(self.lineage), "invariant 2: not one model or tally for each round"
+        assert last.round == len(self.lineage), "invariant 2: a round has no result, or several"
         self.lineage.append(last)
         head = lineage[-1] if lineage else None
         base = None if head is None else head.digest
         if last.is_tally:
             assert head is not None
-            assert (last.version, last.digest, last.base) == (head.version, base, base), "a tally is of the last model"
+            assert (last.version, last.digest, last.base) == (head.version, base, base), "not an evaluation of the head"
             return lineage
-        assert (last.version, last.base) == (len(lineage), base), f"invariant 2: it does not follow: {last}"
+        assert (last.version, last.base) == (len(lineage), base), f"invariant 2: {last} does not extend the lineage"
         self._majorities[key] = self._cluster.majority
         self._check_content(state, lineage, last)
         if last.request is not None:
@@ -166,7 +168,7 @@ class Invariants:
         return lineage
 
     def _check_content(self, state: StudyState, lineage: list[GlobalModel], model: GlobalModel) -> None:
-        """A model is seen as committed for the first time."""
+        """Check a newly committed model."""
         if model.rolled_back_to is not None:
             self._check_rollback(lineage, model, model.rolled_back_to)
         elif model.version:
@@ -176,20 +178,20 @@ class Invariants:
             quorum = max(rounds.quorum or majority, least)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:
-            assert model.digest == state.initial.digest, "the study begins with another model"
+            assert model.digest == state.initial.digest, "the study starts with the wrong initial model"
 
     def _check_rollback(self, lineage: list[GlobalModel], model: GlobalModel, to: Version) -> None:
-        """It stands for what was committed before, on the head that is there."""
-        assert model.digest == lineage[to].digest, "invariant 2: it says that it is another one"
-        assert model.updates == 0, "invariant 4: updates of no round count"
+        """Check that a rollback has the digest of its target, and no updates."""
+        assert model.digest == lineage[to].digest, "invariant 2: a rollback differs from its target"
+        assert model.updates == 0, "invariant 4: a rollback has updates"
 
     def _check_holders(self, key: StudyKey) -> None:
-        """A committed model is on a majority of disks before its commit, and stays there while it is the newest."""
+        """Check that the latest model of a study is on a majority of disks."""
         if not self.lineages[key]:
             return
         model = self.lineages[key][-1]
         holders = [name for name in self._cluster.configs if self._cluster.holds(name, model)]
-        # A node that is let in later gets the newest model with the next round.
+        # A node that joined later only gets the latest model with the next round.
         needed = min(self._majorities[key], self._cluster.majority)
         assert len(holders) >= needed, f"invariant 3: only {holders} hold version {model.version} of {key[0]}"
 

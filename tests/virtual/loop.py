@@ -1,4 +1,4 @@
-"""An event loop whose clock jumps to the next thing that happens."""
+"""An event loop on virtual time: the clock jumps to the next scheduled event."""
 
 import asyncio
 import functools
@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 BEGIN = 1000.0
-"""What the clock shows at first, in seconds."""
+"""The clock's initial value, in seconds."""
 
 
 class _JumpingSelector(selectors.SelectSelector):
@@ -18,13 +18,13 @@ class _JumpingSelector(selectors.SelectSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        assert timeout is not None, "every node waits, and nothing will ever happen again"
+        assert timeout is not None, "deadlock: all tasks wait and no timer is scheduled"
         self._loop.now += timeout
-        return []  # nothing comes from outside, and to ask the system each time is slow
+        return []  # there is no real I/O, and polling the OS is slow
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Time passes only when nobody has anything to do. What a spare thread would do is done at once."""
+    """Advances time only when idle. Executor jobs run synchronously."""
 
     def __init__(self) -> None:
         self.now = BEGIN
@@ -45,7 +45,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run_on_virtual_time(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end, on a loop of its own."""
+    """Run a coroutine to completion on a new ``VirtualLoop``."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(work)
 

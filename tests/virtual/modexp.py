@@ -1,4 +1,4 @@
-"""Powers of large numbers by OpenSSL: the same as Python's, many times sooner. Blind signatures need them."""
+"""Modular exponentiation with OpenSSL, which makes blind signatures many times faster than Python's ``pow``."""
 
 import contextlib
 import ctypes
@@ -11,7 +11,7 @@ Pow = Callable[[int, int, int], int]
 
 
 def _openssl_pow() -> Pow:
-    """Return ``pow`` for odd moduli; Python's own where there is no OpenSSL."""
+    """Return a ``pow`` for odd moduli. Falls back to Python's if OpenSSL is missing."""
     name = ctypes.util.find_library("crypto")
     if name is None:
         return pow
@@ -44,7 +44,7 @@ _pow = _openssl_pow()
 
 @contextlib.contextmanager
 def quick_powers() -> Iterator[None]:
-    """Let the product's blind signatures calculate with OpenSSL."""
+    """Patch the product's blind signatures to use OpenSSL."""
     vars(blind_rsa)["pow"] = _pow
     try:
         yield

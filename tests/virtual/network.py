@@ -1,6 +1,6 @@
-"""What carries messages between virtual nodes, and what goes wrong on the way.
+"""The simulated network between virtual nodes, with fault injection.
 
-A message arrives in its receiver's context, so that the log tells whose line is whose.
+A message is handled in its receiver's context, so that log lines are attributed to the right node.
 """
 
 import asyncio
@@ -30,18 +30,18 @@ from tests.virtual.connections import VirtualDialler, Wire
 
 @dataclass
 class Network:
-    """Every way from one node to another. All faults can be set at any moment.
+    """The links between all nodes. Faults can be set at any time.
 
     Attributes:
-        loss: the share of packets that get lost. They come again later, and all that is behind them waits.
-        delay_s: the least and the most that a packet takes.
-        closed: the sites that nobody can dial.
-        forgets_after_s: a firewall forgets connections on which nothing was sent for so long; 0: never.
-        large: from so many bytes on, a mesh message comes into a file without a name, as with the real mesh.
-        filed: so many messages did.
-        refused: what a mesh message was refused for: receiver, sender, reason.
-        wires, forgotten: all connections that there are, and those that a firewall has forgotten.
-        issued: whether the authority of one node has issued the certificate of another.
+        loss: the packet loss rate. A lost packet is retransmitted, and delays all later ones.
+        delay_s: the minimum and maximum one-way latency.
+        outbound_only: the sites that accept no inbound connections.
+        idle_timeout_s: a firewall silently drops connections that are idle for this long; 0 disables it.
+        spool_threshold: mesh messages of at least this many bytes go to an unnamed file, as in the real mesh.
+        spooled: the number of such messages.
+        rejections: the receiver, sender and reason of each rejected mesh message.
+        transports, timed_out: all connection ends, and those that the firewall has dropped.
+        issued: caches whether one node's CA issued another node's certificate.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -63,51 +63,51 @@ class Network:
         self.meshes: dict[NodeName, VirtualMesh] = {}
 
     def cut(self, senders: Iterable[NodeName], receivers: Iterable[NodeName]) -> None:
-        """Lose all that these send to those. The other direction stays as it is."""
+        """Drop all packets from the senders to the receivers. The other direction is unaffected."""
         receivers = tuple(receivers)
         self._cut |= {(a, b) for a in senders for b in receivers if a != b}
 
     def part(self, some: Iterable[NodeName], others: Iterable[NodeName]) -> None:
-        """Lose all between two groups, both ways."""
+        """Drop all packets between two groups, in both directions."""
         some, others = tuple(some), tuple(others)
         self.cut(some, others)
         self.cut(others, some)
 
     def heal(self) -> None:
-        """Let everything through again."""
+        """Remove partitions, packet loss and inbound blocks."""
         self._cut.clear()
         self.loss = 0.0
         self.closed = frozenset()
 
     def hang_up(self) -> None:
-        """A firewall ends all connections at once, and tells both sides."""
+        """Reset all connections at both ends, as a firewall might."""
         for wire in tuple(self.wires):
-            wire.end(ConnectionResetError("it hung up"))
+            wire.end(ConnectionResetError("closed by the peer"))
 
     def reaches(self, sender: NodeName, receiver: NodeName) -> bool:
-        """Whether the way is open."""
+        """Return whether packets get from the sender to the receiver."""
         return (sender, receiver) not in self._cut
 
     def takes(self, caller: NodeName, called: NodeName) -> bool:
-        """Whether one node can dial another."""
+        """Return whether one node can dial another."""
         return called not in self.closed and self.connects(caller, called)
 
     def connects(self, one: NodeName, other: NodeName) -> bool:
-        """Whether packets get from either node to the other."""
+        """Return whether packets get through in both directions."""
         return self.reaches(one, other) and self.reaches(other, one)
 
     def chance(self, sender: NodeName, receiver: NodeName) -> Random:
-        """Return what decides on one way, whatever is sent on the others, in whichever order."""
+        """Return a link's own random generator, so that traffic on other links does not affect it."""
         if (sender, receiver) not in self._chances:
             self._chances[sender, receiver] = Random(f"{self.seed} {sender} {receiver}")
         return self._chances[sender, receiver]
 
     def delay(self, sender: NodeName, receiver: NodeName) -> float:
-        """Return how long the next message takes."""
+        """Draw the latency of the next message."""
         return self.chance(sender, receiver).uniform(*self.delay_s)
 
     def silence(self, node: NodeName) -> None:
-        """A node is dead: whatever is left of it hears nothing, and is not heard. Its system ends its connections."""
+        """Disconnect a killed node, and reset its connections as its kernel would."""
         self.meshes.pop(node, None)
         for wire in tuple(self.wires):
             if wire.owner == node:
@@ -115,9 +115,9 @@ class Network:
 
 
 class VirtualMesh:
-    """As ``appliance.mesh.mesh.HttpMesh``: typed messages, encoded and decoded, in order for each peer.
+    """Fake of ``appliance.mesh.mesh.HttpMesh``. Messages are encoded, decoded and delivered in order per peer.
 
-    A connection needs two certificates that are valid by the other side's clock, as TLS does.
+    As in mTLS, each side's certificate must be valid by the other side's clock.
     """
 
     def __init__(
@@ -160,7 +160,7 @@ class VirtualMesh:
         await self.streams.close()
 
     def accept(self, peer: NodeName, kind: str, wire: asyncio.Transport, through: NodeName = "") -> None:
-        """A peer has opened a connection."""
+        """Accept a connection from a peer."""
         if kind == ALPN_STREAM:
             self.serials[peer] = self._network.meshes[peer].identity.serial
             self.streams.accept([peer], wire, through)
@@ -168,7 +168,7 @@ class VirtualMesh:
             self.streams.relay.accept(peer, wire)
 
     def _serve(self, held: BufferedConnection, through: NodeName) -> None:
-        """A lane that a third member passes on; what else comes so, ``send`` delivers itself."""
+        """Accept a relayed consensus stream. ``send`` delivers other relayed traffic itself."""
         held.hand_over(_Arrival(self, through))
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
@@ -231,7 +231,7 @@ class VirtualMesh:
         return self._is_open(other) and self.trusts(other) and other.trusts(self)
 
     def _is_open(self, other: "VirtualMesh") -> bool:
-        """Whether a post gets there: it takes a connection of its own, or the ways of the lanes."""
+        """Return whether an HTTP request gets through, directly or on the route of the consensus stream."""
         way = self.streams.routes.get(other.node, "")
         network, is_called = self._network, way == "it dials us"
         if way.startswith("through "):
@@ -246,7 +246,7 @@ class VirtualMesh:
         return found and self._wall() < other.identity.expires_at and other.identity.serial not in self._revoked
 
     def _take(self, peer: NodeName, content: memoryview) -> bool:
-        """Hand a message to the node, as the mesh's server does; tell whether its sender may think it delivered."""
+        """Pass a message to the node, as the mesh server does. Return whether the sender sees it as delivered."""
         if self._spool is not None and len(content) >= self._network.large:
             file = self._spool()
             file.write(bytes(content))
@@ -262,7 +262,7 @@ class VirtualMesh:
 
 
 class _Arrival(asyncio.Protocol):
-    """A connection that came another way than by dialling this node."""
+    """The protocol of an inbound connection through a relay."""
 
     def __init__(self, mesh: VirtualMesh, through: NodeName) -> None:
         self._mesh, self._through = mesh, through

@@ -1,4 +1,4 @@
-"""One life of a virtual node, and what it logs."""
+"""The simulated process of a virtual node, and its log lines."""
 
 import asyncio
 from contextvars import Context, ContextVar
@@ -16,10 +16,10 @@ present_life: ContextVar["Life | None"] = ContextVar("life", default=None)
 
 @dataclass(eq=False)
 class Life:
-    """One node from a start to its end. What is left of it after its death is cut off from disk and network.
+    """One run of a node, from start to exit. After a kill, its remaining tasks are cut off from disk and network.
 
     Attributes:
-        context: in which all that the node does happens, so that it is known whose lines are whose.
+        context: the context in which all of the node's code runs, so that log lines are attributed to it.
     """
 
     name: NodeName

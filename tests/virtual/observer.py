@@ -1,6 +1,6 @@
-"""What no node tells the others, seen from inside: who trained what, what is in each model, what encodings lost.
+"""Observes the nodes' private state: who trained what, which updates each model contains, and compression residuals.
 
-The product's methods are wrapped and do what they always do. What they did is compared with the invariants.
+It wraps the product's methods without changing their results, and checks the invariants on each call.
 """
 
 import functools
@@ -32,12 +32,12 @@ from tests.virtual.threads import pass_time
 from tests.virtual.trainer import VirtualTrainer
 
 PAUSES_WITHIN_S = 0.3
-"""A node looks at its training hours with each tick, and then finishes the batch."""
+"""A node checks its training hours on each tick, and then finishes the current batch."""
 
 
 @dataclass(frozen=True)
 class Content:
-    """What went into an aggregated model."""
+    """The inputs of an aggregated model."""
 
     round: Round
     base: Digest
@@ -47,7 +47,7 @@ class Content:
 
 @dataclass(frozen=True)
 class Residual:
-    """What a residual stands for: the updates that lost something by their encoding, in this order."""
+    """A compression residual, with the updates whose errors it accumulates, in order."""
 
     updates: tuple[bytes, ...]
     bytes_: Digest
@@ -55,10 +55,10 @@ class Residual:
 
 @dataclass(frozen=True)
 class Delivered:
-    """An envelope that came to a leader: what it sees of it, and whose it is, which it does not.
+    """An envelope that a leader received: the metadata visible to the leader, and the author, which is hidden.
 
     Attributes:
-        since_s: seconds after it first said that updates may be sent.
+        since_s: the seconds since the leader first announced that updates may be sent.
     """
 
     round: Round
@@ -70,19 +70,19 @@ class Delivered:
 
 @dataclass
 class Witness:
-    """What was seen of all nodes of a cluster.
+    """Observations from all nodes of a cluster.
 
     Attributes:
-        training_s: how long a training takes.
-        bugs: gets the promises that are broken.
-        failing: the share of trainings that fail.
-        trained: each training that was begun.
-        authors: of each finished update.
-        made: what is in each model that was ever aggregated.
-        refusals: why updates were refused.
-        finished: the newest finished training of each node, which it may not do again.
-        approvals: which sites allow which studies; sites that accept all are not among them.
-        sums: the roster whose sum was opened, of each round.
+        training_s: draws the duration of a training run.
+        bugs: collects invariant violations.
+        failure_rate: the fraction of training runs that fail.
+        trained: all training runs that started.
+        authors: the author of each finished update.
+        aggregated: the inputs of each aggregated model.
+        refusals: the reasons for rejected updates.
+        finished: each node's latest finished training run, which it must not repeat.
+        approvals: the approved studies of each site, except for sites that accept all studies.
+        sums: the cohort whose sum was unmasked, by round.
     """
 
     training_s: Callable[[Random, NodeName], float]
@@ -104,12 +104,12 @@ class Witness:
     _found: list[tuple[NodeName, Residual]] = field(default_factory=list)
 
     def _demand(self, holds: bool, what: str) -> None:
-        """Note a broken promise: raised here, the product would take it for its own failure."""
+        """Record a violation without raising it, since the product would handle the error as its own failure."""
         if not holds:
             self.bugs.append(AssertionError(what))
 
     def watch(self, name: NodeName, node: RunningNode, random: Random) -> None:
-        """Look over the shoulder of a node that begins a life."""
+        """Install the hooks on a node that has just started."""
         self._watch_training(name, node, random)
         self._watch_encoder(name, node)
         self._watch_aggregator(name, node)
@@ -131,11 +131,11 @@ class Witness:
             assert order.base is not None
             what = order.study.name, order.round, order.base
             is_new = self.finished.get(name) != what
-            self._demand(is_new, f"invariant 5: {name} trains again what it had finished: {what}")
+            self._demand(is_new, f"invariant 5: {name} repeats a finished training run: {what}")
             self.trained.append((name, order.round, order.base))
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
             if random.random() < self.failing:
-                raise OperatorError("the dice said so")
+                raise OperatorError("injected training failure")
             finished = train(assignment)
             if finished is not None:
                 self.finished[name] = what
@@ -148,7 +148,7 @@ class Witness:
             return do(session, assignment)
 
         def watched_keep(update: PendingUpdate, weights: Digest) -> None:
-            self.authors[update.update_id] = name  # now: the node may die before it says that it has finished
+            self.authors[update.update_id] = name  # record it now: the node may crash before it reports the update
             keep(update, weights)
 
         def after_batch(assignment: Assignment) -> None:
@@ -167,7 +167,7 @@ class Witness:
         _replace(work._updates, save=watched_keep)
         _replace(work, train=watched_train, seal_update=watched_seal)
 
-    # --- what encodings lose -----------------------------------------------------------------------------------------
+    # --- compression residuals ----------------------------------------------------------------------------------------
 
     def _watch_encoder(self, name: NodeName, node: RunningNode) -> None:
         encoder = node._services.participant_jobs._encoder
@@ -181,41 +181,43 @@ class Witness:
                 lost = _digest(serialize(sealed.residual, sealed.layout))
                 self._residuals[update.update_id, announcement.key_id] = Residual((*before, update.update_id), lost)
                 first = self._encoded.setdefault((update.update_id, encoding), _digest(content))
-                self._demand(first == _digest(content), f"{name} seals other values of an update for another leader")
+                self._demand(first == _digest(content), f"{name} encodes an update differently for another leader")
             return content
 
         _replace(encoder, encode=watched)
 
     def _residual_of(self, name: NodeName, node: RunningNode) -> tuple[bytes, ...]:
-        """Return the updates whose losses are in a node's residual, which must be one that was seen before."""
+        """Return the updates whose errors are in a node's stored residual, which must have been observed before."""
         found = node._services.participant_jobs._encoder._residuals.get()
         if isinstance(found, Absent):
             return ()
         known = self._residuals[found.update_id, found.key_id]
-        self._demand(known.bytes_ == _digest(found.weights), f"{name} keeps another residual than its encoding left")
+        self._demand(
+            known.bytes_ == _digest(found.weights), f"{name} stores a residual that its encoder did not produce"
+        )
         self._found.append((name, known))
         return known.updates
 
     def check_residuals(self, lineage: Sequence[GlobalModel], nodes: dict[NodeName, RunningNode]) -> None:
-        """What a residual stands for are updates that counted in a round that loses something, each once."""
+        """Check that residuals contain only the errors of updates aggregated in lossy rounds, each at most once."""
         for name, node in nodes.items():
             self._residual_of(name, node)
         made = [self.made[model.digest] for model in lineage if model.digest in self.made]
         counted = {update for each in made if each.encoding != "float32" for update in each.updates}
         for name, residual in self._found:
             updates = residual.updates
-            assert len(set(updates)) == len(updates), f"{name} adds what one update lost twice"
-            assert counted.issuperset(updates), f"{name} adds what was lost by an update that did not count"
+            assert len(set(updates)) == len(updates), f"{name} adds the error of an update twice"
+            assert counted.issuperset(updates), f"{name} adds the error of an update that was not aggregated"
         self._found.clear()
 
     def check_losses_are_kept(self, lineage: Sequence[GlobalModel], nodes: dict[NodeName, RunningNode]) -> None:
-        """Where nothing goes wrong, what each counted update lost is in its author's residual."""
+        """Check that the error of each aggregated update is in its author's residual. Holds only without faults."""
         kept = {name: self._residual_of(name, node) for name, node in nodes.items()}
         for model in lineage:
             made = self.made[model.digest]
             for update in made.updates if made.encoding != "float32" else ():
                 author = self.authors[update]
-                assert update in kept[author], f"what {author}'s update of round {model.round} lost is forgotten"
+                assert update in kept[author], f"{author} lost the error of its update for round {model.round}"
 
     # --- models ------------------------------------------------------------------------------------------------------
 
@@ -243,13 +245,13 @@ class Witness:
             count(handle)
             update = opened[handle]
             is_due = (update.round, update.base) == (work._round, base)
-            self._demand(is_due, "invariant 4: an update of another round or base counts")
+            self._demand(is_due, "invariant 4: aggregated an update for another round or base model")
             counted.append(update.update_id)
 
         def watched_aggregate() -> Any:
             content = Content(work._round, base, tuple(counted), work._encoding)
             made = aggregate()
-            if work._kind != "judge":  # which makes no model
+            if work._kind != "judge":  # an evaluation round produces no model
                 self.made[made.digest] = content
             return made
 
@@ -257,7 +259,7 @@ class Witness:
         _replace(work, add_update=watched_count, aggregate=watched_aggregate)
 
     def check_made(self, model: GlobalModel) -> None:
-        """Check what is in a committed model that is neither the first, nor an earlier one again."""
+        """Check the inputs of a committed model that is neither the initial model nor a rollback."""
         made = self.made[model.digest]
         authors = {self.authors[update] for update in made.updates}
         assert len(set(made.updates)) == len(made.updates) == model.updates, "invariant 4: an update counts twice"
@@ -277,13 +279,15 @@ class Witness:
 
         def watched_open(locked: MaskedSum, locks: list[bytes], agenda: RoundPlan) -> UnmaskedSum:
             first = self.sums.setdefault(locked.round, locked.roster)
-            self._demand(first == locked.roster, f"invariant 13: two sums of round {locked.round} are opened")
+            self._demand(first == locked.roster, f"invariant 13: two sums of round {locked.round} are unmasked")
             opened = open_(locked, locks, agenda)
             if agenda.kind != "judge":
                 updates = tuple(self._masked[locked.roster][member] for member in locked.members)
                 self.made[opened.digest] = Content(locked.round, locked.base, updates, "float32")
                 found = self._found_in.setdefault(locked.roster, opened.digest)
-                self._demand(found == opened.digest, f"{name} finds another model in the sum of round {locked.round}")
+                self._demand(
+                    found == opened.digest, f"{name} derives a different model from the sum of round {locked.round}"
+                )
             return opened
 
         _replace(work, mask=watched_mask, unmask=watched_open)
@@ -316,7 +320,7 @@ class Witness:
 
 
 def _was_open(node: RunningNode, earlier_s: float) -> bool:
-    """Tell whether a node may train, or might so long ago."""
+    """Return whether a node is within its training hours, or was ``earlier_s`` ago."""
     shells = node._services
     if shells.training_hours.blocked_until(shells.clock()) is None:
         return True
@@ -329,6 +333,6 @@ def _digest(content: bytes | memoryview) -> Digest:
 
 
 def _replace(owner: object, **methods: Callable[..., Any]) -> None:
-    """Put other methods in the place of an object's own."""
+    """Override methods on one instance. Raises AttributeError if a method does not exist."""
     for name, method in methods.items():
         setattr(owner, name, functools.update_wrapper(method, getattr(owner, name)))

@@ -1,4 +1,4 @@
-"""What the operators of virtual nodes do with studies: the same as the commands of ``p2pfl-node study``."""
+"""Operator actions on virtual nodes, equivalent to the ``p2pfl-node study`` commands."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -23,7 +23,7 @@ def toy_study(
     initial: str | None = None,
     exchange: Literal["sealed", "sum"] = "sealed",
 ) -> Study:
-    """Return a study of so many quick rounds, whose sites trust each other."""
+    """Return a study of ``last`` back-to-back rounds with trusted sites."""
     rounds = Rounds(last=last, interval_s=0.0, deadline_s=60.0)
     delivery, privacy = Delivery(window_s=0.1), Privacy(exchange, trusted_sites=True)
     if exchange == "sum":
@@ -32,40 +32,40 @@ def toy_study(
 
 
 def ask_first(cluster: Cluster, *names: NodeName) -> None:
-    """Have these sites ask their operators about each study, from their next start on."""
+    """Make these sites require manual approval of each study, from their next start."""
     for name in names:
         cluster.change([name], studies=msgspec.structs.replace(cluster.configs[name].studies, accept="ask"))
 
 
 async def _at(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
-    """Have a node do what its operator asks for. Raises OperatorError, also if it dies meanwhile."""
+    """Run a request in a node's context. Raises OperatorError if it fails or the node exits meanwhile."""
     life = cluster.lives[name]
     assert life.task is not None
     task = cluster.loop.create_task(request, context=life.context)
     await asyncio.wait([task, life.task], return_when=asyncio.FIRST_COMPLETED)
     if not task.done():
         task.cancel()
-        raise OperatorError(f"{name} has ended")
+        raise OperatorError(f"{name} has exited")
     task.result()
 
 
 async def ask(cluster: Cluster, name: NodeName, request: Request) -> None:
-    """Ask a node for what only the leader can do. Raises OperatorError."""
+    """Submit a request for the leader at any node. Raises OperatorError."""
     await _at(cluster, name, cluster[name].submit_request(request))
 
 
 async def remove(cluster: Cluster, name: NodeName, *asked: NodeName) -> None:
-    """Have sites ask for a member's removal, one after another, until enough have; first those named."""
+    """Request a member's removal from one site after another, starting with ``requesters``, until it is removed."""
     for other in (*asked, *sorted(cluster.configs.keys() - {name, *asked})):
         if other in cluster.up and cluster[other]._core.is_member:
             await ask(cluster, other, RemoveMember(name))
         if not any(name in node.members().voters for node in cluster.up.values() if node._core.is_member):
             return
-    raise OperatorError(f"{name} is a member still")
+    raise OperatorError(f"{name} is still a member")
 
 
 def begin(cluster: Cluster, what: str, request: Coroutine[object, object, None]) -> str:
-    """Don't wait for the answer, which can take half a minute: it is noted when it comes. Return ``what``."""
+    """Run a request in the background, since it can take 30 s, and log its outcome. Return ``description``."""
 
     async def told() -> None:
         try:
@@ -80,13 +80,13 @@ def begin(cluster: Cluster, what: str, request: Coroutine[object, object, None])
 
 
 async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest | None = None) -> None:
-    """Start a study at a site, which approves it by that. Raises OperatorError."""
+    """Start a study at a site, which implies that site's approval. Raises OperatorError."""
     _allow(cluster, name, study)
     await _at(cluster, name, cluster[name].start_study(study, initial))
 
 
 async def decide(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
-    """Approve a study for a site, or refuse it. Raises OperatorError."""
+    """Approve or refuse a study at a site. Raises OperatorError."""
     found = next((each.study for each in cluster[name].studies() if each.study.name == study), None)
     if found is None:
         raise OperatorError(f"there is no study {study}")

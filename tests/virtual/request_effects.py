@@ -1,4 +1,4 @@
-"""Whether each request of an operator happened as often as its answer says: once, or not at all."""
+"""Checks that each operator request took effect exactly once or not at all, in line with its reply."""
 
 import hashlib
 from collections import Counter
@@ -15,17 +15,17 @@ from tests.virtual.node_process import Life
 Answer = Literal["done", "refused", "unknown"]
 
 _UNKNOWN = "may still take effect"
-"""So says a node that does not know what has become of a request."""
+"""Part of the error that a node returns if it does not know a request's outcome."""
 
 
 @dataclass
 class Effects:
-    """What operators were told, and what the cluster did.
+    """The replies that operators received, and the actual effects of their requests.
 
     Attributes:
-        answers: to each request that an operator made.
-        done: the requests that consensus has committed, and that were not refused then.
-        changes: how often each request changed anything.
+        replies: the reply to each request.
+        done: the requests that were committed and applied without being rejected.
+        changes: the number of state changes caused by each request.
     """
 
     answers: dict[RequestId, tuple[Request, Answer, str]] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Effects:
     changes: Counter[RequestId] = field(default_factory=Counter)
 
     def watch(self, life: Life, node: RunningNode) -> None:
-        """Hear what this node's operators ask for, and what they are answered."""
+        """Record the requests submitted at this node, and their replies."""
         requests, ask = node._dispatcher.requests, node._dispatcher.requests.submit
 
         async def watched(request: Request, id_: RequestId | None = None) -> None:
@@ -50,29 +50,29 @@ class Effects:
         vars(requests)["submit"] = watched
 
     def applied(self, id_: RequestId, studies: Studies, before: bytes) -> None:
-        """A request was applied for the first time anywhere; ``before``: what ``look`` returned just before."""
+        """Record the first application of a request on any node. ``before`` is ``hash_studies`` just before it."""
         self.changes[id_] += look(studies) != before
         if not studies.results[id_]:
             self.done.add(id_)
 
     def rolled_back(self, id_: RequestId) -> None:
-        """A model is committed because this request asked for an earlier one."""
+        """Record that the rollback of this request was committed."""
         self.changes[id_] += 1
         self.done.add(id_)
 
     def check(self) -> None:
-        """Compare what operators were told with what was done. Nothing may be on its way any more."""
+        """Compare the replies with the effects. No request may be in flight."""
         twice = {id_: count for id_, count in self.changes.items() if count > 1}
         assert not twice, f"done more than once: {twice}"
         for id_, (request, answer, text) in self.answers.items():
             if isinstance(request, AddMember | RemoveMember):
-                continue  # consensus knows no ids of these
-            assert answer != "done" or id_ in self.done, f"said to be done, and was not: {request}"
-            assert answer != "refused" or id_ not in self.done, f"refused ({text}), and was done: {request}"
+                continue  # membership changes carry no request id
+            assert answer != "done" or id_ in self.done, f"reported as done, but not applied: {request}"
+            assert answer != "refused" or id_ not in self.done, f"reported as rejected ({text}), but applied: {request}"
 
 
 def look(studies: Studies) -> bytes:
-    """Return what stands for all studies, but for the answers to requests."""
+    """Hash the state of all studies, excluding request results."""
     answers, studies.results = studies.results, {}
     content = studies.encode()
     studies.results = answers

@@ -1,4 +1,4 @@
-"""What operators may do with studies in a random history, and how all studies come to their end afterwards."""
+"""Random operator actions on studies for ``chaos``, and the final phase that runs all studies to completion."""
 
 from collections.abc import Callable
 from random import Random
@@ -14,15 +14,14 @@ from tests.virtual.faults import NOTHING, Deed
 from tests.virtual.operators import ask, begin, decide, start, toy_study
 
 ENDED_WITHIN_S = 300.0
-"""So many virtual seconds after peace all studies have ended that can. One whose task fails takes 15 of them, and again
-after each minute."""
+"""The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
 
 NAMES = "second", "third"
-"""Of the studies beside the one that a cluster begins with, which is called ``toy``."""
+"""The studies in addition to the cluster's initial study, ``toy``."""
 
 
 def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
-    """Return two short studies. One may begin with the first one's model, or fail at so many sites that none closes."""
+    """Draw two short studies. Each may start from the model of ``toy``, or fail at too many sites to finish a round."""
     broken = msgspec.structs.replace(TOY, options={"odd": "raises", "at": list(range(1, nodes))})
     tasks, initials = (TOY, TOY, TOY, broken), (None, None, None, "study:toy")
     return tuple(
@@ -38,7 +37,7 @@ def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
 
 
 def is_broken(study: Study) -> bool:
-    """Tell whether the study's task fails at most sites."""
+    """Return whether the study's task fails at most sites."""
     return bool(study.task.options)
 
 
@@ -72,18 +71,18 @@ STEERING: dict[str, Deed] = {"start a study": _start, "steer a study": _steer, "
 
 
 async def end_all(cluster: Cluster, random: Random) -> None:
-    """Have three studies, and wait until all have ended that enough sites approve; the others hold up nobody."""
+    """Start the missing studies, and wait for all with enough approvals to end. The others must not block them."""
     await cluster.until(lambda: [node._core.is_member for node in cluster.up.values()] == [True] * len(cluster.configs))
     for study in cluster.plans:
         if study.name not in await _studies(cluster):
-            fresh = msgspec.structs.replace(study, initial=None)  # the first one may be deleted, or have no model
+            fresh = msgspec.structs.replace(study, initial=None)  # ``toy`` may be deleted, or have no model
             await _start_anew(cluster, random.choice(sorted(cluster.up)), fresh)
     for name, state in (await _studies(cluster)).items():
         await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
         if state.state == "paused" and random.random() < 0.5:
             await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "resume"))
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approving(cluster, state))}")
-    await cluster.until(lambda: _all_decided(cluster))  # the sites that accept all studies, too
+    await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
     for name in [state.study.name for state in _able(cluster) if state.study.rounds.last is None]:
         await _goes_on(cluster, name)
         await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
@@ -92,13 +91,13 @@ async def end_all(cluster: Cluster, random: Random) -> None:
 
 
 async def _start_anew(cluster: Cluster, name: NodeName, study: Study) -> None:
-    """Start a study where the former one of its name is known to be deleted: a node that is just up lags behind."""
+    """Start a study once the node has applied the deletion of its predecessor. A restarted node may lag behind."""
     await cluster.until(lambda: study.name not in cluster[name]._core.studies.by_name)
     await start(cluster, name, study)
 
 
 async def _end_with_a_sound_one(cluster: Cluster, random: Random) -> None:
-    """Every site takes part in it, and then finds no fault in itself any more."""
+    """Run a healthy study at all sites, and wait until no node reports a fault."""
     for name, state in (await _studies(cluster)).items():
         if state.state != "finished":
             await ask(cluster, random.choice(sorted(cluster.up)), SetStudyState(name, "stop"))
@@ -115,7 +114,7 @@ async def _let_sites_decide(cluster: Cluster, study: StudyName, chance: Callable
 
 
 async def _goes_on(cluster: Cluster, study: StudyName) -> None:
-    """Wait for two more rounds of a study that never ends by itself."""
+    """Wait for two more rounds of a study that has no round limit."""
 
     def rounds() -> int:
         return sum(model.study == study for model in cluster.lineage)
@@ -135,7 +134,7 @@ def _all_decided(cluster: Cluster) -> bool:
 
 
 def _able(cluster: Cluster) -> list[StudyState]:
-    """Return the studies that have not ended, and could."""
+    """Return the queued studies that have enough approvals and a working task."""
     if cluster.leader is None:
         return []
     core = cluster[cluster.leader]._core

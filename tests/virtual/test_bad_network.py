@@ -1,4 +1,4 @@
-"""Packets that come late, or in one direction only: consensus goes on."""
+"""Consensus makes progress despite latency, packet loss and one-way partitions."""
 
 from pathlib import Path
 from unittest import mock
@@ -14,13 +14,13 @@ from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time
 
 REPLACED_WITHIN_S = 20.0
-"""The paper's own figure for a new leader, on a good network."""
+"""The paper's failover time on a good network."""
 
 
 @on_virtual_time
-async def test_a_slow_and_lossy_network_at_default_settings(tmp_path: Path) -> None:
-    """50 ms each way and 2 % loss: elects, commits, and replaces a killed leader."""
-    async with running(tmp_path) as cluster:
+async def test_default_timing_survives_failover_on_slow_lossy_network(tmp_path: Path) -> None:
+    """The network has 50 ms of one-way latency and 2 % packet loss."""
+    async with running(tmp_path, consensus=Consensus()) as cluster:
         cluster.network.delay_s, cluster.network.loss = (0.05, 0.051), 0.02
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -31,43 +31,39 @@ async def test_a_slow_and_lossy_network_at_default_settings(tmp_path: Path) -> N
         await cluster.advances(1)
 
 
-@pytest.mark.parametrize("way", ["can't send", "can't receive"])
+@pytest.mark.parametrize("direction", ["can't send", "can't receive"])
 @on_virtual_time
-async def test_a_leader_cut_off_in_one_direction(tmp_path: Path, way: str) -> None:
-    """It is replaced, whichever way it is cut; afterwards it follows.
-
-    One that can send and not receive keeps its followers' timers from running out: it must step down by itself
-    (invariant 6).
-    """
-    # A node that can send counts as live, and may know of no round: then the round waits for it until its deadline.
-    async with running(tmp_path, rounds=Rounds(interval_s=0, deadline_s=3)) as cluster:
+async def test_leader_in_one_way_partition_is_replaced_and_rejoins_as_follower(tmp_path: Path, direction: str) -> None:
+    """A leader that can send but not receive resets the election timers, so it must step down (invariant 6)."""
+    # A node that can send counts as live but may miss the round announcement, so rounds wait for their deadline.
+    async with running(tmp_path, rounds=Rounds(interval_s=0, deadline_s=3), consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         former = await cluster.led()
         others = cluster.configs.keys() - {former}
-        senders, receivers = ({former}, others) if way == "can't send" else (others, {former})
+        senders, receivers = ({former}, others) if direction == "can't send" else (others, {former})
         cluster.network.cut(senders, receivers)
         await cluster.until(lambda: cluster.leader not in {None, former} and not cluster[former]._core.is_leading)
         await cluster.advances(2, *others)
         for _ in range(40):
             await cluster.run(0.25)
-            assert not cluster[former]._core.is_leading, "the one that is cut off leads again"
+            assert not cluster[former]._core.is_leading, "the partitioned node leads again"
 
         successor = await cluster.led()
         term = cluster[successor]._core.term
         cluster.network.heal()
         await cluster.until(lambda: cluster[former]._core.leader == successor)
-        assert cluster[successor]._core.term == term, "its return needs no election"
+        assert cluster[successor]._core.term == term, "its return caused an election"
         await cluster.advances(1)
 
 
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @on_virtual_time
-async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, exchange: ExchangeName) -> None:
-    """It wins its trial while the leader is silent. The leader is back before the vote, and leads an earlier term.
+async def test_node_keeps_training_after_failed_candidacy(tmp_path: Path, exchange: ExchangeName) -> None:
+    """It wins the pre-vote while the leader is silent. The leader is back before the vote, and leads an earlier term.
 
-    The leader does not get its pre-vote certificate, or ignores it as 0.2 does, and so starts no election.
+    The leader misses the pre-vote certificate, or ignores it as 0.2 does, and so starts no election.
     """
-    slow = Consensus(heartbeat_interval_s=0.5, election_timeout_s=20.0)  # the second node would stand a second later
+    slow = Consensus(heartbeat_interval_s=0.5, election_timeout_s=20.0)  # the other follower would campaign 1 s later
     async with running(
         tmp_path, nodes=3, privacy=Privacy(exchange), consensus=slow, rounds=Rounds(interval_s=2.0)
     ) as cluster:
@@ -82,7 +78,7 @@ async def test_a_node_that_stood_for_election_in_vain_trains_on(tmp_path: Path, 
             elif stood or sender != leader:
                 step(self, sender, message, now)
 
-        vars(cluster[leader]._services.consensus._raft._roles)["on_trial"] = lambda *_: None
+        vars(cluster[leader]._services.consensus._raft._roles)["on_pre_vote_qc"] = lambda *_: None
         with mock.patch.object(Raft, "step", step_or_lose):
             for name in others:
                 driver = cluster[name]._services.consensus

@@ -1,4 +1,4 @@
-"""Whole nodes reject what a Byzantine leader forges, and go on without it."""
+"""Full nodes reject the forged entries of a Byzantine leader, and continue without them."""
 
 import msgspec
 import pytest
@@ -9,22 +9,24 @@ from appliance.common.settings import Privacy, Rounds
 from appliance.pki.request_signing import sign_request
 from appliance.protocol.requests import RemoveMember, SiteRequest
 from appliance.raft.membership import Membership, encode_membership
-from tests.virtual.byzantine import ATTACKS, ELSEWHERE, Adversary, encoded, play
-from tests.virtual.cluster import TOY, running
+from tests.virtual.byzantine import ELSEWHERE, Adversary, encoded, play
+from tests.virtual.cluster import TOY, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.test_credentials import run
 
 SUM = Privacy(exchange="sum")
 BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
+SAMPLE = [8, 32, 40, 44, 52, 72, 80, 82, 85, 87]
+"""Ten seeds that cover each kind of attack. The command line plays all attacks."""
 
 
-@pytest.mark.parametrize("seed", [seed for seed, attack in enumerate(ATTACKS) if seed % 4 == 0 or not attack[2]])
-def test_a_forged_entry_is_rejected_or_listed_as_unprotected(seed):
+@pytest.mark.parametrize("seed", SAMPLE)
+def test_forged_entry_is_rejected_or_documented_as_unprotected(seed):
     outcome = play(seed)
     assert not outcome.startswith("FAILED"), outcome
 
 
-async def leader_of(cluster, round_=1):
+async def leader_of(cluster: Cluster, round_: int = 1) -> Adversary:
     await cluster.reaches(round_)
     await cluster.run(1)
     return Adversary(cluster, await cluster.led(), cluster.random)
@@ -37,18 +39,18 @@ def voters_seen_by_others(cluster, adversary):
 
 @BOTH_PROTOCOLS
 @on_virtual_time
-async def test_a_leader_cannot_turn_voters_into_learners(tmp_path, protocol):
+async def test_leader_cannot_demote_voter_to_learner(tmp_path, protocol):
     async with running(tmp_path, protocol=protocol) as cluster:
         adversary = await leader_of(cluster)
         await adversary.propose(*adversary.unrequested("demote"))
-        await cluster.until(lambda: any("does not sign" in str(each) for each in cluster.faults().values()))
+        await cluster.until(lambda: any("not signing entry" in str(each) for each in cluster.faults().values()))
         await cluster.advances(2)
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
         assert not cluster.faults()
 
 
 @on_virtual_time
-async def test_an_entry_of_another_kind_is_not_a_membership_change(tmp_path):
+async def test_membership_payload_in_no_op_entry_is_rejected(tmp_path):
     async with running(tmp_path) as cluster:
         adversary = await leader_of(cluster)
         await adversary.propose(*adversary.unrequested("no-op"))
@@ -61,8 +63,8 @@ async def test_an_entry_of_another_kind_is_not_a_membership_change(tmp_path):
 @BOTH_PROTOCOLS
 @pytest.mark.parametrize("as_learner_first", [False, True])
 @on_virtual_time
-async def test_a_leader_cannot_add_a_voter_that_does_not_exist(tmp_path, protocol, as_learner_first):
-    """With a fifth voter that does not exist, the three others would be no quorum."""
+async def test_leader_cannot_add_nonexistent_voter(tmp_path, protocol, as_learner_first):
+    """With a nonexistent fifth voter, the three honest nodes would have no quorum."""
     async with running(tmp_path, nodes=4, protocol=protocol) as cluster:
         adversary = await leader_of(cluster)
         voters = adversary.raft.voters.voters
@@ -77,9 +79,9 @@ async def test_a_leader_cannot_add_a_voter_that_does_not_exist(tmp_path, protoco
 
 
 @BOTH_PROTOCOLS
-@pytest.mark.parametrize("how", ["no updates", "made-up sum"])
+@pytest.mark.parametrize("forgery", ["no updates", "fabricated sum"])
 @on_virtual_time
-async def test_only_the_model_of_a_real_sum_is_committed(tmp_path, how, protocol):
+async def test_model_without_genuine_masked_sum_is_not_committed(tmp_path, forgery, protocol):
     rounds = Rounds(interval_s=20.0, deadline_s=60.0)
     async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds, protocol=protocol) as cluster:
         adversary = await leader_of(cluster, 2)
@@ -88,7 +90,7 @@ async def test_only_the_model_of_a_real_sum_is_committed(tmp_path, how, protocol
         own = models.put(models.require(head.digest, "")[:-8] + bytes(8))
         core.on_model_stored(own, cluster.loop.time())
         entry = adversary.next_model(digest=own)
-        if how == "made-up sum":
+        if forgery == "fabricated sum":
             masked = MaskedSum("toy", entry.round, core.term, core.node, head.digest, bytes(32), own, names, names, 4)
             await adversary.propose(*encoded(masked))
             await cluster.run(2)
@@ -100,7 +102,7 @@ async def test_only_the_model_of_a_real_sum_is_committed(tmp_path, how, protocol
 
 @pytest.mark.parametrize("field", ["auroc", "epsilon"])
 @on_virtual_time
-async def test_a_leader_cannot_change_the_metrics_or_the_epsilon_of_a_sum(tmp_path, field):
+async def test_leader_cannot_alter_metrics_or_epsilon_of_secagg_round(tmp_path, field):
     task = msgspec.structs.replace(TOY, options={"classes": 2})
     async with running(tmp_path, nodes=4, privacy=SUM, task=task) as cluster:
         adversary = await leader_of(cluster, 2)
@@ -118,7 +120,7 @@ async def test_a_leader_cannot_change_the_metrics_or_the_epsilon_of_a_sum(tmp_pa
 
 
 @on_virtual_time
-async def test_a_request_signed_with_a_revoked_key_is_not_committed(tmp_path):
+async def test_request_signed_with_revoked_key_is_not_committed(tmp_path):
     async with running(tmp_path) as cluster:
         adversary = await leader_of(cluster)
         victim = min(cluster.configs.keys() - {adversary.name})

@@ -1,4 +1,4 @@
-"""What a member that lies can't do, on whole nodes (docs/security.md). test_hostile.py has what it does to the mesh."""
+"""Limits on a Byzantine member (docs/security.md), with full nodes. test_hostile.py covers attacks on the mesh."""
 
 from pathlib import Path
 
@@ -25,21 +25,21 @@ def consensus_of(cluster: Cluster, name: NodeName) -> ConsensusDriver:
 
 
 @on_virtual_time
-async def test_a_leader_that_only_keeps_in_touch_is_left(tmp_path: Path) -> None:
-    async with running(tmp_path, rounds=Rounds(interval_s=0.0, deadline_s=20.0)) as cluster:
+async def test_leader_that_only_sends_heartbeats_is_replaced(tmp_path: Path) -> None:
+    async with running(tmp_path, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
         await cluster.reaches(2)
         idle = await cluster.led()
         mesh = cluster.network.meshes[idle]
         vars(mesh).update(send=lambda *_, **__: None, broadcast=lambda *_, **__: None)
         await cluster.until(lambda: cluster.leader not in {None, idle}, within_s=120)
-        assert cluster.said(f"no round has ended under {idle} for too long")
+        assert cluster.said(f"no round has completed under {idle}")
         cluster.kill(idle)
         await cluster.advances(2)
 
 
 @pytest.mark.parametrize("data", [b"nobody can read this", msgspec.msgpack.encode({"type": "Steer"})])
 @on_virtual_time
-async def test_a_leader_that_proposes_what_nobody_can_read_is_left(tmp_path: Path, data: bytes) -> None:
+async def test_leader_that_proposes_undecodable_entry_is_replaced(tmp_path: Path, data: bytes) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         liar = await cluster.led()
@@ -51,7 +51,7 @@ async def test_a_leader_that_proposes_what_nobody_can_read_is_left(tmp_path: Pat
 
 
 @on_virtual_time
-async def test_a_leader_can_ask_in_nobody_elses_name(tmp_path: Path) -> None:
+async def test_leader_cannot_forge_request_of_another_site(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         liar = await cluster.led()
@@ -66,14 +66,14 @@ async def test_a_leader_can_ask_in_nobody_elses_name(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_nobody_removes_a_member_alone(tmp_path: Path) -> None:
+async def test_leader_cannot_remove_member_unilaterally(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         liar = await cluster.led()
         victim = next(name for name in cluster.configs if name != liar)
         await ask(cluster, liar, RemoveMember(victim))
         assert victim in cluster[liar].members().voters
-        await consensus_of(cluster, liar).remove_member(victim)  # it changes the members all the same
+        await consensus_of(cluster, liar).remove_member(victim)  # bypasses the required removal requests
         await cluster.run(10)
         others = [cluster[name] for name in cluster.up if name != liar]
         assert all(victim in node.members().voters for node in others)
@@ -82,7 +82,7 @@ async def test_nobody_removes_a_member_alone(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_member_asks_only_for_itself(tmp_path: Path) -> None:
+async def test_member_cannot_forge_request_of_another_site(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()

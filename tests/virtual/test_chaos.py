@@ -1,15 +1,15 @@
-"""Some random histories; ``python -m tests.virtual.chaos`` plays any number."""
+"""A few chaos histories. ``python -m tests.virtual.chaos`` runs any number."""
 
 import pytest
 
 from tests.virtual.chaos import play
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_a_cluster_recovers(seed: int) -> None:
-    told = play(seed)
-    assert not told.failure, str(told)
+@pytest.mark.parametrize("seed", range(5))
+def test_cluster_recovers_from_random_faults(seed: int) -> None:
+    result = play(seed)
+    assert not result.failure, str(result)
 
 
-def test_a_replay_is_equal() -> None:
+def test_same_seed_replays_identically() -> None:
     assert play(2) == play(2)

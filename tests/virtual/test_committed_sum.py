@@ -7,19 +7,19 @@ import pytest
 from appliance.common.settings import Privacy, Rounds
 from appliance.evidence import check
 from appliance.protocol.requests import SetStudyState
-from tests.virtual.cluster import running
+from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask, decide, start, toy_study
 
 SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=10.0)}
 
 
-async def commit_masked_sum(cluster):
-    """Wait for a masked sum that the leader does not unmask. Return the leader, and a function that lets it go on."""
+async def commit_masked_sum(cluster: Cluster):
+    """Wait for a masked sum and block its unmasking. Return the leader, and a function that unblocks it."""
     leader = await cluster.led()
     overrides = vars(cluster[leader]._dispatcher._secagg_aggregator)
     overrides["advance"] = lambda: None
-    await cluster.until(lambda: cluster[leader]._core.studies.locked)
+    await cluster.until(lambda: cluster[leader]._core.studies.masked_sum)
     await cluster.run(1)
     return leader, lambda: overrides.pop("advance")
 

@@ -1,4 +1,4 @@
-"""Certificates of running nodes: revoked and renewed, with nobody else's files touched."""
+"""Certificate revocation, renewal and CA rotation on running nodes."""
 
 import shutil
 from pathlib import Path
@@ -22,7 +22,7 @@ def run(*arguments: str | Path) -> None:
 
 
 def renew(cluster: Cluster, name: NodeName, authority: str = "ca") -> None:
-    """Give a node another certificate, as docs/operate.md says."""
+    """Renew a node's certificate by the steps in docs/operate.md."""
     certificate = cluster.configs[name].identity.certificate
     folder, fresh = certificate.parents[1], certificate.with_name("new.pem")
     run("renew", "--config", folder / "node.toml")
@@ -31,7 +31,7 @@ def renew(cluster: Cluster, name: NodeName, authority: str = "ca") -> None:
 
 
 @on_virtual_time
-async def test_a_revoked_node_is_out_everywhere_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_revoked_node_is_rejected_by_all_peers_until_renewed(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
         await cluster.reaches(1)
         authority = cluster.folder / "c" / "ca"
@@ -41,13 +41,13 @@ async def test_a_revoked_node_is_out_everywhere_and_the_others_go_on(tmp_path: P
         await cluster.until(lambda: all(cluster[name].status().peers[OUT] == "down" for name in honest))
         await cluster.until(lambda: OUT in cluster.faults(), within_s=90)
         [fault] = cluster.faults()[OUT]
-        assert fault.startswith("certificate: it is revoked, so all other nodes refuse this one")
+        assert fault.startswith("certificate: it is revoked")
         shown = CliRunner().invoke(pki, ["show", "--config", str(cluster.folder / "c" / OUT / "node.toml")])
         assert "REVOKED" in shown.stdout.splitlines()[1]
-        assert {line.node for line in cluster.said("a newer revocation list is in force")} >= honest - {"node1"}
+        assert {line.node for line in cluster.said("newer revocation list")} >= honest - {"node1"}
         await cluster.advances(2, *honest)
         assert cluster.lineage[-1].updates == 3
-        # With a fresh certificate it is a member as before.
+        # With a new certificate it participates again.
         renew(cluster, OUT)
         await cluster.until(lambda: all(cluster[name].status().peers[OUT] == "up" for name in honest))
         await cluster.advances(2)
@@ -55,20 +55,20 @@ async def test_a_revoked_node_is_out_everywhere_and_the_others_go_on(tmp_path: P
 
 
 @on_virtual_time
-async def test_a_certificate_is_renewed_without_a_restart(tmp_path: Path) -> None:
+async def test_certificate_is_renewed_without_restart(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         mesh = cluster.network.meshes["node1"]
         before = mesh.identity.serial
         renew(cluster, "node1")
         await cluster.until(lambda: mesh.identity.serial != before)
-        assert cluster.said("the certificate is renewed", "node1")
+        assert cluster.said("certificate renewed", "node1")
         await cluster.advances(2)
         assert cluster.lineage[-1].updates == 3
 
 
 @on_virtual_time
-async def test_another_authority_takes_the_place_of_the_first_while_the_cluster_trains(tmp_path: Path) -> None:
+async def test_ca_is_rotated_while_cluster_trains(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         folder = cluster.folder / "c"

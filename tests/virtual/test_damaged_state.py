@@ -1,4 +1,4 @@
-"""State that is damaged or can't be written: said, never hidden, and never a lost global model."""
+"""Corrupt or unwritable state is always reported, and never loses a global model."""
 
 import asyncio
 import errno
@@ -14,11 +14,11 @@ from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 
 PATIENT = Rounds(interval_s=0, deadline_s=600)
-"""Whatever waits for its deadline fails the test."""
+"""A round that waits for this deadline times the test out."""
 
 
 async def end_of(cluster: Cluster, name: NodeName) -> str:
-    """Return the sentence with which a node ends by itself."""
+    """Wait until a node exits with an error, and return the message."""
     life = cluster.lives.pop(name)
     assert life.task is not None
     with pytest.raises(OperatorError) as raised:
@@ -28,7 +28,7 @@ async def end_of(cluster: Cluster, name: NodeName) -> str:
 
 
 def flip(file: Path, place: int) -> bytes:
-    """Change one byte; return what is in the file then."""
+    """Invert one byte, and return the file's new content."""
     content = bytearray(file.read_bytes())
     content[place] ^= 0xFF
     file.write_bytes(content)
@@ -36,8 +36,8 @@ def flip(file: Path, place: int) -> bytes:
 
 
 @on_virtual_time
-async def test_a_consensus_log_damaged_in_the_middle_is_refused(tmp_path: Path) -> None:
-    """What follows the damage was promised to others: to go on without it could elect a node that lacks a commit."""
+async def test_node_refuses_to_start_with_corrupt_consensus_log(tmp_path: Path) -> None:
+    """The entries after the corruption were acknowledged. Dropping them could elect a leader that lacks a commit."""
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(2)
         await cluster.stop("node0")
@@ -45,13 +45,13 @@ async def test_a_consensus_log_damaged_in_the_middle_is_refused(tmp_path: Path) 
         content = flip(file, file.stat().st_size // 2)
         cluster.start("node0")
         said = await end_of(cluster, "node0")
-        assert said.startswith(f"{file} is damaged at byte ")
-        assert "remove this node from the cluster (p2pfl-node member remove, on another one), empty its" in said
+        assert said.startswith(f"{file} is corrupt at byte ")
+        assert "p2pfl-node member remove" in said
         assert file.read_bytes() == content
 
 
 @on_virtual_time
-async def test_a_torn_tail_of_the_consensus_log_is_dropped(tmp_path: Path) -> None:
+async def test_torn_tail_of_consensus_log_is_truncated(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(2)
         await cluster.stop("node0")
@@ -63,8 +63,8 @@ async def test_a_torn_tail_of_the_consensus_log_is_dropped(tmp_path: Path) -> No
 
 
 @on_virtual_time
-async def test_damaged_models_are_fetched_again(tmp_path: Path) -> None:
-    """The leader's and a follower's bytes of the newest model: one sound copy serves them all (invariant 3)."""
+async def test_corrupt_models_are_fetched_again(tmp_path: Path) -> None:
+    """The leader and a follower both recover the latest model from the one intact copy (invariant 3)."""
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=30, deadline_s=600)) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -76,14 +76,14 @@ async def test_damaged_models_are_fetched_again(tmp_path: Path) -> None:
                 flip(file, -1)
         await cluster.advances(1, within_s=60)
         for name in (leader, follower):
-            assert cluster.said("did not hold what its name says, and was removed", name)
+            assert cluster.said("did not match its digest", name)
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
         await cluster.until(lambda: not cluster.faults())
 
 
 @on_virtual_time
-async def test_a_damaged_model_on_the_only_node(tmp_path: Path) -> None:
-    """A cluster of one has nobody to ask: it says what is missing, and waits."""
+async def test_single_node_reports_corrupt_model(tmp_path: Path) -> None:
+    """It has no peer to fetch the model from, so it reports a fault and waits."""
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(2)
         await cluster.stop("node0")
@@ -91,12 +91,12 @@ async def test_a_damaged_model_on_the_only_node(tmp_path: Path) -> None:
             file.write_bytes(b"damaged")
         cluster.files_are_damaged()
         cluster.start("node0")
-        await cluster.until(lambda: cluster.said("did not hold what its name says"))
+        await cluster.until(lambda: cluster.said("did not match its digest"))
         await cluster.until(cluster.faults)
 
 
 @on_virtual_time
-async def test_a_damaged_kept_update_is_said_and_trained_again(tmp_path: Path) -> None:
+async def test_corrupt_pending_update_is_quarantined_and_retrained(tmp_path: Path) -> None:
     def training_s(random: Random, name: NodeName) -> float:
         return 30.0 if name == "node0" else random.uniform(0.2, 0.5)
 
@@ -111,22 +111,22 @@ async def test_a_damaged_kept_update_is_said_and_trained_again(tmp_path: Path) -
         cluster.files_are_damaged()
         cluster.start(name)
         await cluster.until(lambda: len(cluster.said("training for round", name)) > trained)
-        assert cluster.said(f"{file} is damaged; it is kept as update.unreadable", name)
+        assert cluster.said(f"{file} is corrupt; it was moved to update.unreadable", name)
         await cluster.advances(1)
 
 
-@pytest.mark.parametrize("whose", ["a follower's", "the leader's"])
+@pytest.mark.parametrize("role", ["follower", "leader"])
 @on_virtual_time
-async def test_a_disk_that_takes_no_more_models(tmp_path: Path, whose: str) -> None:
-    """A follower says so, and the others go on. A leader hands over, and another commits the round."""
+async def test_rounds_continue_if_one_node_cannot_store_models(tmp_path: Path, role: str) -> None:
+    """A follower reports the fault. A leader also transfers leadership, and its successor commits the round."""
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=0, deadline_s=3)) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
-        name = leader if whose == "the leader's" else next(name for name in cluster.configs if name != leader)
+        name = leader if role == "leader" else next(name for name in cluster.configs if name != leader)
         shells = cluster[name]._services
 
         def refuse(*_: object) -> None:
-            raise DiskFullError(f"can't write in {cluster.states[name]}: no space left")
+            raise DiskFullError(f"can't write to {cluster.states[name]}: no space left")
 
         put, keep = shells.models.put, shells.participant_jobs._updates.save
         shells.models.put = shells.participant_jobs._updates.save = refuse  # type: ignore[assignment, method-assign]
@@ -141,22 +141,22 @@ async def test_a_disk_that_takes_no_more_models(tmp_path: Path, whose: str) -> N
 
 
 @on_virtual_time
-async def test_a_full_disk_is_waited_for(tmp_path: Path) -> None:
+async def test_node_with_full_disk_resumes_when_space_is_freed(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
         cluster.full.add(leader)
-        await cluster.until(lambda: cluster.said("this node waits for space", leader))
+        await cluster.until(lambda: cluster.said("waiting for space", leader))
         await cluster.advances(2, *cluster.configs.keys() - {leader})
         cluster.full.clear()
-        await cluster.until(lambda: cluster.said("there is space on the disk again", leader))
+        await cluster.until(lambda: cluster.said("space is available again", leader))
         await cluster.advances(2)
         assert not cluster.faults()
 
 
 @on_virtual_time
-async def test_a_consensus_log_that_can_not_be_written_ends_the_node_with_a_sentence(tmp_path: Path) -> None:
-    """Nothing may be promised that is not durable: the node ends, and says why; started again, it goes on."""
+async def test_node_exits_with_error_if_consensus_log_is_unwritable(tmp_path: Path) -> None:
+    """It must not acknowledge state that is not durable. After a restart it continues."""
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=0, deadline_s=3)) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -174,7 +174,7 @@ async def test_a_consensus_log_that_can_not_be_written_ends_the_node_with_a_sent
 
 
 @on_virtual_time
-async def test_a_node_whose_state_was_set_back_is_noticed_by_all_others_and_filled_again(tmp_path: Path) -> None:
+async def test_node_restored_from_old_backup_is_detected_and_catches_up(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -189,7 +189,7 @@ async def test_a_node_whose_state_was_set_back_is_noticed_by_all_others_and_fill
         cluster.start(name)
         await cluster.until(
             lambda: (
-                {line.node for line in cluster.said(f"log of {name}: it went back from entry")}
+                {line.node for line in cluster.said(f"log of {name}: it was rolled back")}
                 == {*cluster.configs} - {name}
             )
         )

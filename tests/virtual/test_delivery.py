@@ -1,4 +1,4 @@
-"""Every update comes, by both modes of delivery, in the encoding that the leader says, and past a relay that dies."""
+"""Update delivery: both delivery modes, compression, key suites and relay failure."""
 
 from pathlib import Path
 from typing import Literal
@@ -14,7 +14,9 @@ from tests.virtual.loop import on_virtual_time
 
 @pytest.mark.parametrize(("mode", "encoding"), [("direct", "int8"), ("broadcast", "float16")])
 @on_virtual_time
-async def test_every_update_comes(tmp_path: Path, mode: Literal["direct", "broadcast"], encoding: Encoding) -> None:
+async def test_all_updates_arrive_in_each_delivery_mode_and_encoding(
+    tmp_path: Path, mode: Literal["direct", "broadcast"], encoding: Encoding
+) -> None:
     """No round waits for its deadline."""
     delivery = Delivery(mode=mode, window_s=0.2, compression=encoding)
     rounds = Rounds(interval_s=0, deadline_s=30)
@@ -24,15 +26,14 @@ async def test_every_update_comes(tmp_path: Path, mode: Literal["direct", "broad
         assert len(complete) >= 5
         assert all(model.duration_s < 30 for model in complete)
         assert {made.encoding for made in cluster.witness.made.values()} == {encoding}
-        assert not cluster.said("is refused")
+        assert not cluster.said("reject")
         for name, config in cluster.configs.items():
             found = ResidualStore(config.state / "update").get()
-            assert isinstance(found, Residual), f"{name} has counted, and keeps nothing of what it lost"
+            assert isinstance(found, Residual), f"{name} contributed, but stored no residual"
 
 
 @on_virtual_time
-async def test_a_cluster_that_seals_with_ml_kem_too(tmp_path: Path) -> None:
-    """A node with another suite than the others takes no part, and says why."""
+async def test_ml_kem_cluster_trains_and_node_with_other_suite_reports_mismatch(tmp_path: Path) -> None:
     envelopes = Envelopes(seal="rsa+mlkem768", rsa_bits=2048)
     async with running(tmp_path, nodes=4, envelopes=envelopes, rounds=Rounds(interval_s=0, deadline_s=5)) as cluster:
         await cluster.reaches(2)
@@ -42,14 +43,14 @@ async def test_a_cluster_that_seals_with_ml_kem_too(tmp_path: Path) -> None:
         await cluster.stop(odd)
         cluster.change([odd], envelopes=Envelopes(rsa_bits=2048))
         cluster.start(odd)
-        await cluster.until(lambda: "is not of the kind rsa that" in str(cluster.faults().get(odd)))
+        await cluster.until(lambda: "suite rsa" in str(cluster.faults().get(odd)))
         others = cluster.configs.keys() - {odd}
         await cluster.advances(2, *others)
 
 
 @on_virtual_time
-async def test_a_dead_relay_costs_one_retry_and_no_update(tmp_path: Path) -> None:
-    """Killed while the others deliver, a relay takes envelopes with it; they come again, and the round closes."""
+async def test_relay_crash_loses_no_update(tmp_path: Path) -> None:
+    """The envelopes that are lost with the relay are resent, and the round closes before its deadline."""
     delivery = Delivery(window_s=1.0)
     async with running(tmp_path, nodes=4, rounds=Rounds(interval_s=0, deadline_s=60), delivery=delivery) as cluster:
         await cluster.reaches(1)

@@ -1,4 +1,4 @@
-"""Studies that train nothing: all sites say how good a finished model is on their rows."""
+"""Evaluation-only studies: all sites evaluate a finished model on their data, without training."""
 
 from pathlib import Path
 from typing import Literal
@@ -20,13 +20,13 @@ both_exchanges = pytest.mark.parametrize("exchange", ["sealed", "sum"])
 
 
 def judging(exchange: Exchange) -> Study:
-    """Return a study that judges the best model of ``toy``."""
+    """Return a study that evaluates the best model of ``toy``."""
     study = toy_study("judged", initial="study:toy", exchange=exchange)
     return msgspec.structs.replace(study, rounds=Rounds(last=0, interval_s=0.0, deadline_s=DEADLINE_S))
 
 
 def check(cluster: Cluster, absent: dict[NodeName, str], without: str = "") -> None:
-    """Every node knows how good the model is on the rows of all sites but these; nobody has changed it."""
+    """Assert that every node has the metrics from all but the ``absent`` sites, and that the model is unchanged."""
     first, tally = lineage(cluster, "judged")
     best = next(iter(cluster.up.values()))._core.studies.by_name["toy"].lineage.best
     assert best is not None
@@ -45,7 +45,7 @@ def check(cluster: Cluster, absent: dict[NodeName, str], without: str = "") -> N
 
 @both_exchanges
 @on_virtual_time
-async def test_all_sites_judge_a_finished_model(tmp_path: Path, exchange: Exchange) -> None:
+async def test_all_sites_evaluate_finished_model(tmp_path: Path, exchange: Exchange) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         await start(cluster, "node1", judging(exchange))
@@ -57,7 +57,7 @@ async def test_all_sites_judge_a_finished_model(tmp_path: Path, exchange: Exchan
 
 @both_exchanges
 @on_virtual_time
-async def test_the_leader_dies_in_the_middle_and_judges_once_it_is_back(tmp_path: Path, exchange: Exchange) -> None:
+async def test_evaluation_waits_for_crashed_leader_to_return(tmp_path: Path, exchange: Exchange) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         await start(cluster, "node1", judging(exchange))
@@ -65,7 +65,7 @@ async def test_the_leader_dies_in_the_middle_and_judges_once_it_is_back(tmp_path
         leader = await cluster.led()
         cluster.kill(leader)
         await cluster.run(DEADLINE_S / 3)
-        assert len(lineage(cluster, "judged")) == 1, "there is no later round for it"
+        assert len(lineage(cluster, "judged")) == 1, "the only round closed without the crashed site"
         cluster.start(leader)
         await ends(cluster, "judged")
         check(cluster, {})
@@ -73,7 +73,7 @@ async def test_the_leader_dies_in_the_middle_and_judges_once_it_is_back(tmp_path
 
 @both_exchanges
 @on_virtual_time
-async def test_a_site_that_stays_down_is_named_after_the_deadline(tmp_path: Path, exchange: Exchange) -> None:
+async def test_site_that_stays_down_is_reported_absent_after_deadline(tmp_path: Path, exchange: Exchange) -> None:
     async with running(tmp_path, nodes=4, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         cluster.kill("node3")
@@ -81,14 +81,14 @@ async def test_a_site_that_stays_down_is_named_after_the_deadline(tmp_path: Path
         began = cluster.loop.time()
         await cluster.run(DEADLINE_S / 2)
         waits = [wait.reason for wait in cluster[await cluster.led()].status().waiting if wait.who == "aggregator"]
-        assert "3 of 4 have judged the model, not yet node3" in waits[0]
+        assert "3 of 4 have evaluated the model, not yet node3" in waits[0]
         await ends(cluster, "judged")
         assert cluster.loop.time() - began < DEADLINE_S + 15
         check(cluster, {"node3": "down"}, " at 3 of 4 sites, not at node3 (down)")
 
 
 @on_virtual_time
-async def test_it_waits_for_a_site_that_has_yet_to_decide_and_for_none_that_refuses(tmp_path: Path) -> None:
+async def test_evaluation_waits_for_undecided_site_but_not_for_refusing_site(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SHORT, start=False) as cluster:
         ask_first(cluster, "node3", "node4")
         cluster.start()
@@ -105,6 +105,6 @@ async def test_it_waits_for_a_site_that_has_yet_to_decide_and_for_none_that_refu
 
 
 def is_open(cluster: Cluster) -> bool:
-    """Tell whether a node has heard of the round in which the model is judged."""
+    """Return whether any node has received the announcement of the evaluation round."""
     openings = [node._core.participant.round_announcement for node in cluster.up.values()]
     return any(opening is not None and opening.study == "judged" for opening in openings)

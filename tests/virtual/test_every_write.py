@@ -1,7 +1,7 @@
-"""A node dies at a durable write of its first rounds, and starts again: it has all that it promised, and rounds go on.
+"""A node crashes at a write during its first rounds and restarts: it keeps all acknowledged state, and rounds continue.
 
-A few of the writes are tried, and each of them with ``P2PFL_EVERY_WRITE=1``. At each death ``promises`` compares what
-was promised with the disk.
+A sample of the writes is tested, or all of them with ``P2PFL_EVERY_WRITE=1``. At each crash, ``durability`` compares
+the acknowledged state with the disk.
 """
 
 import os
@@ -16,7 +16,7 @@ from tests.virtual.cluster import running
 from tests.virtual.loop import on_virtual_time, run_on_virtual_time
 
 WRITES = 120
-"""So often a node writes, or has written, from its start to its second round."""
+"""The number of write points from a node's start to its second round."""
 
 STRIDE = 1 if os.environ.get("P2PFL_EVERY_WRITE") else 20
 
@@ -25,7 +25,7 @@ PLAN: dict[str, Any] = {"nodes": 3, "compact_after": 4, "delivery": Delivery(win
 
 @pytest.fixture(scope="module")
 def first_leader(tmp_path_factory: pytest.TempPathFactory) -> NodeName:
-    """The node that leads first. Each history has the same seed, so they are all equal until a node dies."""
+    """Return the first leader. All runs share a seed, so they are identical until the crash."""
 
     async def find() -> NodeName:
         async with running(tmp_path_factory.mktemp("first"), **PLAN) as cluster:
@@ -37,7 +37,9 @@ def first_leader(tmp_path_factory: pytest.TempPathFactory) -> NodeName:
 @pytest.mark.parametrize("write", range(1, WRITES, STRIDE))
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 @on_virtual_time
-async def test_it_dies_at_this_write(tmp_path: Path, first_leader: NodeName, leads: bool, write: int) -> None:
+async def test_node_recovers_from_crash_at_write(
+    tmp_path: Path, first_leader: NodeName, leads: bool, write: int
+) -> None:
     async with running(tmp_path, **PLAN) as cluster:
         name = first_leader if leads else min(cluster.configs.keys() - {first_leader})
         cluster.lives[name].disk.die_at = write

@@ -1,4 +1,4 @@
-"""What a node gives auditors. Whatever somebody changes in it later, a script finds offline, without the cluster."""
+"""Audit evidence: the offline checker detects tampering without access to the cluster."""
 
 import ast
 import hashlib
@@ -33,7 +33,7 @@ ROOT = check.RootOfTrust([["node0", "node1", "node2", "node3"]])
 
 
 def forged(evidence: dict[str, Any], change: Callable[[Said], Said | None]) -> dict[str, Any]:
-    """Return the evidence with other entries, or without some, and with every hash that needs no key made to fit."""
+    """Return the evidence with entries changed or dropped by ``change``, and all unkeyed hashes recomputed."""
     steps: list[dict[str, Any]] = []
     chain, moved = b"", 0
     for step in json.loads(json.dumps(evidence["steps"])):
@@ -66,7 +66,7 @@ def forged(evidence: dict[str, Any], change: Callable[[Said], Said | None]) -> d
 
 
 def better(said: Said) -> Said:
-    """Somebody wants version 1 to look good."""
+    """Inflate the accuracy of version 1, which the entry of version 2 records."""
     if said.get("version") == 2:
         said["judged"]["accuracy"] = 0.99
     return said
@@ -87,7 +87,7 @@ def renumbered(said: Said) -> Said | None:
 
 
 def swapped(said: Said) -> Said:
-    """What node0 has signed is said to be of node1."""
+    """Attribute the signed requests of node0 to node1."""
     return {**said, "content": said["content"].replace(b"node0", b"node1")} if "content" in said else said
 
 
@@ -106,7 +106,7 @@ def contradiction(cluster: Cluster, *liars: str) -> Equivocation:
 
 
 @on_virtual_time
-async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
+async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
         await cluster.reaches(1)
         cluster.kill("node1")
@@ -131,8 +131,9 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
     assert unanchored.startswith("UNANCHORED")
     assert approved == "approved by: node0, node1, node2, node3"
     last = int(versions.removeprefix("versions 0 to ").split(",")[0])
-    assert last >= models[-1].version - 1, "the newest one may still be on its way to the file"
-    assert liars == "CONTRADICT THEMSELVES, so they lied, or ran on an old copy of their state: node0, node2"
+    assert last >= models[-1].version - 1, "only the latest version may be missing from the file"
+    assert liars.startswith("EQUIVOCATION")
+    assert liars.endswith(": node0, node2")
     assert model.endswith("model.safetensors is version 3")
 
     assert f"verified: {model}" in check.check(file, authority, [newest], root=ROOT)
@@ -148,7 +149,7 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
             **evidence,
             "steps": [{**each, "before": {"index": 1, "chain": ""}} for each in evidence["steps"]],
         },
-        "about another study": {**evidence, "study": evidence["study"].replace('"epochs":1', '"epochs":2')},
+        "belongs to another study": {**evidence, "study": evidence["study"].replace('"epochs":1', '"epochs":2')},
         "the approval of node.* is missing": {
             **evidence,
             "steps": steps_of(evidence, None)[:1] + steps_of(evidence, *range(9)),
@@ -159,7 +160,7 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
     newest_one = {**signed[last], "version": last + 1, "base": signed[last]["digest"]}
     forgeries |= {
         "version 4 does not follow version 2(?#as unsigned)": replaced(without, signed[3]),
-        f"nobody has signed version {last + 1}": replaced(evidence, newest_one),
+        f"version {last + 1} is not signed": replaced(evidence, newest_one),
     }
     for change in (better, cheaper, without_version, renumbered, swapped, refused):
         forgeries |= {
@@ -173,9 +174,7 @@ async def test_an_auditor_finds_whatever_was_changed(tmp_path: Path) -> None:
         with pytest.raises(check.VerificationError, match=why):
             list(check.check(file, authority, []))
     file.write_text(json.dumps(beginning))
-    assert "versions 2 to " in "".join(check.check(file, authority, [], retained=3)), (
-        "a node forgets the oldest of very many"
-    )
+    assert "versions 2 to " in "".join(check.check(file, authority, [], retained=3)), "a node may prune old versions"
     file.write_bytes(content)
     with pytest.raises(check.VerificationError, match="not a version of this study"):
         list(check.check(file, authority, [file]))
@@ -198,7 +197,7 @@ def text(content: bytes) -> str:
 
 
 @on_virtual_time
-async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
+async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
         await cluster.reaches(3)
         await cluster.run(1)
@@ -217,8 +216,8 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
     history: Said = {"first": text(encode_membership(alone)), "changes": []}
     forgery = {**true, "histories": [history], "steps": [step(each[0], "data", each[3]) for each in entries]}
     assert verify(tmp_path, true)
-    assert "first members, whom you must know yourself: node3" in verify(tmp_path, forgery, None)
-    with pytest.raises(check.VerificationError, match="begins with the voters node3,"):
+    assert any(each.startswith("founding") and each.endswith(": node3") for each in verify(tmp_path, forgery, None))
+    with pytest.raises(check.VerificationError, match="starts with node3,"):
         verify(tmp_path, forgery)
     # A change "at index 0" must not put the true founders into the output.
     history["changes"] = [step(0, "members", b64decode(true["histories"][0]["first"]))]
@@ -228,12 +227,18 @@ async def test_one_members_key_is_not_enough(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "protocol", "why"),
-    [("plain", 2, "is of another study"), ("toy", 2, "another study of this name"), ("toy", 1, "budget of epsilon 1,")],
+    ("name", "protocol", "reason"),
+    [
+        ("plain", 2, "belongs to another study$"),
+        ("toy", 2, "another study of this name"),
+        ("toy", 1, "budget of epsilon 1,"),
+    ],
 )
 @on_virtual_time
-async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, protocol: int, why: str) -> None:
-    """No key is needed: one file gives the study and its approvals, another one the versions."""
+async def test_evidence_with_versions_of_another_study_is_rejected(
+    tmp_path: Path, name: str, protocol: int, reason: str
+) -> None:
+    """The forgery needs no key: it combines the study and approvals of one file with the versions of another."""
     private = Privacy(trusted_sites=True, epsilon=1.0)
     rounds = Rounds(last=2, interval_s=0.0)
     async with running(tmp_path, nodes=4, privacy=private, rounds=rounds, protocol=protocol) as cluster:
@@ -256,12 +261,12 @@ async def test_versions_of_another_study_are_refused(tmp_path: Path, name: str, 
 
         return [{**step, "entries": list(map(shown, step["entries"]))} for step in evidence["steps"]]
 
-    with pytest.raises(check.VerificationError, match=why):
+    with pytest.raises(check.VerificationError, match=reason):
         verify(tmp_path, {**first, "steps": only(first, "Demanded") + only(second, "GlobalModel")})
 
 
 @on_virtual_time
-async def test_approvals_of_a_deleted_study_with_the_same_settings_are_not_exported(tmp_path: Path) -> None:
+async def test_approvals_of_deleted_study_with_same_settings_are_not_exported(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=Rounds(last=1, interval_s=0.0), start=False) as cluster:
         ask_first(cluster, "node3")
         cluster.start(*cluster.configs)
@@ -280,7 +285,7 @@ async def test_approvals_of_a_deleted_study_with_the_same_settings_are_not_expor
     assert_accepted_by_0_2(tmp_path)
 
 
-def test_a_file_without_any_signature_is_refused(tmp_path: Path) -> None:
+def test_evidence_without_signatures_is_rejected(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", ClusterPlan(nodes=4))
     nothing: Said = {key: [] for key in ("certificates", "histories", "steps", "contradictions")}
     evidence = {"format": "p2pfl-node evidence 1", "cluster": "p2pfl", "study": '{"name": "toy"}', **nothing}
@@ -293,19 +298,19 @@ def test_a_file_without_any_signature_is_refused(tmp_path: Path) -> None:
 
 
 def entries_of(evidence: dict[str, Any]) -> dict[int, str]:
-    """Return the entries that make models, by their versions."""
+    """Return the model entries, by version."""
     shown = [each["entry"] for step in evidence["steps"] for each in step["entries"] if "entry" in each]
     return {said["version"]: each for each in shown if "version" in (said := unpack(unpack(b64decode(each))[3]))}
 
 
 def replaced(evidence: dict[str, Any], version: Said) -> dict[str, Any]:
-    """Return the evidence with a version that nobody has signed."""
+    """Return the evidence with an unsigned version."""
     told = {name: value for name, value in version.items() if not isinstance(value, bytes)}
     return {**evidence, "unsigned": {"sites": {}, "versions": [told]}}
 
 
 def steps_of(evidence: dict[str, Any], *versions: int | None) -> list[dict[str, Any]]:
-    """Return the steps that show these versions; None: what operators want."""
+    """Return the steps that contain these versions. None selects the steps with operator requests."""
     found = []
     for step in evidence["steps"]:
         said = [unpack(unpack(b64decode(each["entry"]))[3]) for each in step["entries"] if "entry" in each]
@@ -314,7 +319,7 @@ def steps_of(evidence: dict[str, Any], *versions: int | None) -> list[dict[str, 
     return found
 
 
-def test_the_script_is_short_and_needs_only_cryptography() -> None:
+def test_checker_script_is_short_and_depends_only_on_cryptography() -> None:
     text = Path(check.__file__).read_text()
     assert len(text.splitlines()) <= 500
     trees = ast.walk(ast.parse(text))

@@ -1,4 +1,4 @@
-"""Leaders die, resign or lose their majority: no committed model is lost, and training goes on."""
+"""Leaders crash, resign or lose their quorum: no committed model is lost, and training continues."""
 
 import contextlib
 import re
@@ -16,12 +16,12 @@ from tests.virtual.loop import on_virtual_time
 
 COLLECTING = re.compile(r"waiting for updates of round \d+: [1-4] of 5")
 PATIENT = Rounds(interval_s=0, deadline_s=600)
-"""Whatever waits for its deadline fails the test."""
+"""A round that waits for this deadline times the test out."""
 
 
 @on_virtual_time
-async def test_leaders_killed_at_any_moment(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+async def test_training_survives_leader_crashes_at_random_times(tmp_path: Path) -> None:
+    async with running(tmp_path, consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         for _ in range(5):
             await cluster.run(cluster.random.uniform(0, 2))
@@ -32,8 +32,8 @@ async def test_leaders_killed_at_any_moment(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_leader_killed_while_it_collects(tmp_path: Path) -> None:
-    """The same round is committed on the same base, and nobody trains for it twice (invariants 2 and 5)."""
+async def test_leader_crash_during_collection_causes_no_retraining(tmp_path: Path) -> None:
+    """The same round is committed on the same base model (invariants 2 and 5)."""
 
     def training_s(random: Random, name: NodeName) -> float:
         return 5.0 if name == "node4" else random.uniform(0.2, 0.5)
@@ -61,9 +61,9 @@ async def test_a_leader_killed_while_it_collects(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_minority_waits_and_says_so(tmp_path: Path) -> None:
-    """Invariant 6; and nobody waits in silence. The leader is in the minority, and must notice by itself."""
-    async with running(tmp_path) as cluster:
+async def test_minority_partition_has_no_leader_and_reports_why(tmp_path: Path) -> None:
+    """The leader is in the minority, and must step down by itself (invariant 6)."""
+    async with running(tmp_path, consensus=Consensus()) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         rest = {leader, next(name for name in cluster.configs if name != leader)}
@@ -83,14 +83,14 @@ async def test_a_minority_waits_and_says_so(tmp_path: Path) -> None:
             assert re.search(r"waiting for a leader: 2 of 5 nodes up, 4 needed; .* down for \d+ s", wait.reason)
             assert all(other in wait.reason for other in gone)
         assert cluster.said("waiting for a leader: 2 of 5 nodes up, 4 needed", leader)
-        assert cluster[leader].resign() == "there is no leader now"
+        assert cluster[leader].resign() == "there is no leader"
         cluster.network.heal()
         await cluster.advances(2)
 
 
 @on_virtual_time
-async def test_two_of_three_killed_and_back(tmp_path: Path) -> None:
-    """The last node waits for the others, which come back with what they had made durable."""
+async def test_cluster_resumes_after_two_of_three_nodes_restart(tmp_path: Path) -> None:
+    """The remaining node waits for the others, which recover from their durable state."""
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -105,8 +105,8 @@ async def test_two_of_three_killed_and_back(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_resignation_on_request_moves_leadership(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=3) as cluster:
+async def test_resign_request_transfers_leadership(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         former = await cluster.led()
         asked = next(name for name in cluster.configs if name != former)
@@ -115,34 +115,34 @@ async def test_a_resignation_on_request_moves_leadership(tmp_path: Path) -> None
         successor = await cluster.led()
         term = cluster[successor]._core.term
         await cluster.advances(5)
-        assert (cluster.leader, cluster[successor]._core.term) == (successor, term), "the former one wins again"
+        assert (cluster.leader, cluster[successor]._core.term) == (successor, term), "leadership changed again"
 
 
 @on_virtual_time
-async def test_short_periods_let_every_node_lead(tmp_path: Path) -> None:
+async def test_leadership_rotates_through_all_nodes_with_short_period(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, consensus=Consensus(period_s=5.0)) as cluster:
         await cluster.until(lambda: cluster.leader and all(cluster[cluster.leader].status().turns.values()))
-        assert max(cluster[await cluster.led()].status().turns.values()) <= 2, "nobody leads much more than the others"
+        assert max(cluster[await cluster.led()].status().turns.values()) <= 2, "the rotation is uneven"
         await cluster.advances(1)
 
 
 @on_virtual_time
-async def test_a_stopped_leader_hands_over_before_it_ends(tmp_path: Path) -> None:
-    async with running(tmp_path, rounds=PATIENT) as cluster:
+async def test_leader_transfers_leadership_on_shutdown(tmp_path: Path) -> None:
+    async with running(tmp_path, rounds=PATIENT, consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
         began = cluster.loop.time()
         await cluster.stop(leader)
         assert cluster.loop.time() - began < 5
-        assert cluster.said("handing over leadership", leader)
-        assert cluster.leader is not None, "another one leads already"
+        assert cluster.said("transferring leadership", leader)
+        assert cluster.leader is not None, "no successor was elected before the exit"
         await cluster.advances(1)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @on_virtual_time
-async def test_live_nodes_do_not_wait_for_a_deadline(tmp_path: Path, nodes: int) -> None:
-    """A cluster of one elects itself; of three, one never came, and takes part once it does."""
+async def test_rounds_do_not_wait_for_node_that_never_started(tmp_path: Path, nodes: int) -> None:
+    """A single node elects itself. In a cluster of three, the third node participates once it starts."""
     async with running(tmp_path, nodes=nodes, rounds=PATIENT, start=False) as cluster:
         began = [name for name in cluster.configs if name != "node1"]
         cluster.start(*began)
@@ -155,7 +155,7 @@ async def test_live_nodes_do_not_wait_for_a_deadline(tmp_path: Path, nodes: int)
 
 
 @on_virtual_time
-async def test_the_aggregator_sleeps_where_nobody_leads(tmp_path: Path) -> None:
+async def test_aggregator_is_idle_on_followers(tmp_path: Path) -> None:
     """Paper: the aggregator is inactive (sleeping) on followers."""
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
@@ -173,8 +173,8 @@ async def test_the_aggregator_sleeps_where_nobody_leads(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_last(tmp_path: Path) -> None:
-    """It signs for no model that it lacks. Without its signature, the new leader can't begin its term."""
+async def test_returning_node_fetches_last_model_proposed_by_crashed_leader(tmp_path: Path) -> None:
+    """It signs only for models that it stores, and the new leader needs its signature to start the term."""
     async with running(tmp_path, nodes=4, start=False) as cluster:
         first, others, away = "node0", ("node1", "node2"), "node3"
         cluster.start(first, *others)
@@ -184,7 +184,7 @@ async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_l
             await cluster.run(3)
         rafts = [cluster[name]._services.consensus._raft for name in others]  # type: ignore[attr-defined]
         ready = [raft._validate for raft in rafts]
-        for raft in rafts:  # they hold what the leader proposes, and have yet to sign for it
+        for raft in rafts:  # they append the leader's proposal, but do not sign it yet
             raft._validate = waiting_for(lambda entry: entry.kind == "data")
         await cluster.until(lambda: all(raft.log.entries(raft.log.commit + 1, raft.log.last_index) for raft in rafts))
         cluster.kill(first)
@@ -195,18 +195,20 @@ async def test_a_node_that_was_down_gets_the_model_that_a_dead_leader_proposed_l
 
 
 @on_virtual_time
-async def test_followers_settle_after_one_slow_round_while_a_node_is_down(tmp_path: Path) -> None:
+async def test_followers_settle_after_slow_round_while_one_node_is_down(tmp_path: Path) -> None:
     """They stop honouring the leader's lease, and can't elect another leader without its vote."""
     seconds = [0.5]
     rounds, privacy = Rounds(interval_s=0.0, deadline_s=5.0), Privacy(exchange="sum")
-    async with running(tmp_path, nodes=4, rounds=rounds, privacy=privacy, training_s=lambda *_: seconds[0]) as cluster:
+    async with running(
+        tmp_path, nodes=4, rounds=rounds, privacy=privacy, training_s=lambda *_: seconds[0], consensus=Consensus()
+    ) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         cluster.kill(next(name for name in cluster.configs if name != leader))
         await cluster.advances(1)
         seconds[0] = 14.0
-        await cluster.until(lambda: bool(cluster.said("no round has ended under")), within_s=30)
-        seconds[0] = 0.5
+        await cluster.until(lambda: bool(cluster.said("no round has completed under")), within_s=30)
+        seconds[0] = 2.0
         await cluster.run(10)
         lines, models = len(cluster.said("leads term")), len(cluster.lineage)
         await cluster.run(20)

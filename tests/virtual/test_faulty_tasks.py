@@ -1,4 +1,4 @@
-"""Whatever a task returns, the worst outcome is a clear message at that site (invariant 9)."""
+"""A faulty task causes at worst a clear error at its own site (invariant 9)."""
 
 from pathlib import Path
 from typing import Any
@@ -6,20 +6,20 @@ from typing import Any
 import msgspec
 import pytest
 
-from appliance.common.settings import TaskSettings
+from appliance.common.settings import Rounds, TaskSettings
 from appliance.protocol.requests import SetStudyState
 from tests.virtual.cluster import TOY, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask, start, toy_study
 
 
-def odd(how: str, **at: Any) -> TaskSettings:
-    """Return a task that does something wrong."""
-    return msgspec.structs.replace(TOY, options={"odd": how, **at})
+def odd(fault: str, **at: Any) -> TaskSettings:
+    """Return the toy task with an injected fault."""
+    return msgspec.structs.replace(TOY, options={"odd": fault, **at})
 
 
 @on_virtual_time
-async def test_a_loss_below_0_is_a_loss(tmp_path: Path) -> None:
+async def test_negative_loss_is_accepted(tmp_path: Path) -> None:
     async with running(tmp_path, task=odd("negative-loss")) as cluster:
         await cluster.reaches(2)
         assert cluster.lineage[2].judged is not None
@@ -32,32 +32,30 @@ async def test_a_loss_below_0_is_a_loss(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("how", "said"),
+    ("fault", "message"),
     [
-        ("many-right", "the task counts 10"),
-        ("raises", "ZeroDivisionError: a task's own fault"),
-        ("other-shapes", "the study toy learns toy 1"),
+        ("many-right", "the task reports 10"),
+        ("raises", "ZeroDivisionError: a bug in the task"),
+        ("other-shapes", "the study toy uses the task toy 1"),
     ],
 )
 @on_virtual_time
-async def test_one_site_with_a_faulty_task_harms_nobody_else(tmp_path: Path, how: str, said: str) -> None:
-    async with running(tmp_path, task=odd(how, at=[2])) as cluster:
+async def test_faulty_task_at_one_site_does_not_affect_other_sites(tmp_path: Path, fault: str, message: str) -> None:
+    async with running(tmp_path, task=odd(fault, at=[2])) as cluster:
         await cluster.reaches(4)
         await cluster.until(lambda: cluster.faults().keys() == {"node2"})
-        assert said in cluster.faults()["node2"][0]
+        assert message in cluster.faults()["node2"][0]
         cluster.kill("node2")
         cluster.start("node2")
         await cluster.advances(1)
 
 
-@pytest.mark.parametrize("how", ["many-right", "raises"])
+@pytest.mark.parametrize("fault", ["many-right", "raises"])
 @on_virtual_time
-async def test_a_task_that_fails_everywhere_lets_the_next_study_train_and_causes_no_election(
-    tmp_path: Path, how: str
-) -> None:
-    async with running(tmp_path, nodes=3, task=odd(how)) as cluster:
+async def test_task_failing_at_all_sites_blocks_no_study_and_causes_no_election(tmp_path: Path, fault: str) -> None:
+    async with running(tmp_path, nodes=3, task=odd(fault), rounds=Rounds(interval_s=0.0, deadline_s=30.0)) as cluster:
         await cluster.reaches(0)
-        await cluster.run(300)
+        await cluster.run(150)  # five deadlines
         leader = await cluster.led()
         assert cluster[leader].status().term == 1
         assert cluster.faults().keys() == cluster.configs.keys()
@@ -68,7 +66,7 @@ async def test_a_task_that_fails_everywhere_lets_the_next_study_train_and_causes
 
 
 @on_virtual_time
-async def test_what_failed_in_a_study_is_no_fault_once_that_is_stopped(tmp_path: Path) -> None:
+async def test_task_faults_are_cleared_when_study_is_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, task=odd("raises")) as cluster:
         await cluster.until(lambda: cluster.faults().keys() == cluster.configs.keys())
         await ask(cluster, "node1", SetStudyState("toy", "stop"))

@@ -1,4 +1,4 @@
-"""A server optimizer's state is in the global model's bytes: the next leader goes on from it."""
+"""The server optimizer's state is stored in the global model, so it survives a leader change."""
 
 import itertools
 from pathlib import Path
@@ -13,7 +13,7 @@ SECOND = "aggregation.second/"
 
 
 @on_virtual_time
-async def test_the_next_leader_goes_on_from_the_state(tmp_path: Path) -> None:
+async def test_new_leader_resumes_from_server_optimizer_state(tmp_path: Path) -> None:
     async with running(
         tmp_path, nodes=3, aggregation=Aggregation("fedadam"), training=Training(learning_rate=0.1), start=False
     ) as cluster:
@@ -28,7 +28,7 @@ async def test_the_next_leader_goes_on_from_the_state(tmp_path: Path) -> None:
         before, after = [safetensors.numpy.load((await node.find_model(model.digest))[1]) for model in pairs[-1]]
         names = [name for name in before if name.startswith(SECOND)]
         assert len(names) == len(before) / 3
-        assert any((before[name] > 2e-6).any() for name in names), "far from its beginning, 1e-6"
+        assert any((before[name] > 2e-6).any() for name in names), "still near the initial value of 1e-6"
         for name in names:
-            # FedAdam: v = 0.99 v + 0.01 d^2. Begun anew, it would be far below where the last steps were large.
+            # FedAdam: v = 0.99 v + 0.01 d^2. After a reset, v would be far lower wherever recent steps were large.
             assert (after[name] >= 0.99 * before[name] * (1 - 1e-6)).all()

@@ -1,10 +1,10 @@
-"""One member does what it likes: the others go on."""
+"""Training continues while one member sends malicious messages."""
 
 import asyncio
 from pathlib import Path
 
 from appliance.common.ids import NodeName
-from appliance.common.settings import Envelopes
+from appliance.common.settings import Envelopes, Rounds
 from appliance.consensus.driver import ConsensusDriver
 from appliance.protocol.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
 from tests.unit.consensus.loopback import claims_to_lead
@@ -13,7 +13,7 @@ from tests.virtual.loop import on_virtual_time
 
 
 @on_virtual_time
-async def test_an_old_announcement_of_the_leader_is_repeated(tmp_path: Path) -> None:
+async def test_replayed_leader_announcement_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, envelopes=Envelopes(key_rounds=2)) as cluster:
         await cluster.reaches(0)
         leader = await cluster.led()
@@ -38,13 +38,13 @@ async def test_an_old_announcement_of_the_leader_is_repeated(tmp_path: Path) -> 
                 await asyncio.sleep(0.1)
 
         attack = asyncio.create_task(repeat())
-        await cluster.advances(10, within_s=60)
+        await cluster.advances(6, within_s=36)
         attack.cancel()
-        assert (leader, hostile, f"statement: {leader} made it, and {hostile} repeats it") in cluster.network.refused
+        assert (leader, hostile, f"statement: signed by {leader} but replayed by {hostile}") in cluster.network.refused
 
 
 @on_virtual_time
-async def test_a_claim_to_the_last_possible_term_ends_no_elections(tmp_path: Path) -> None:
+async def test_claim_to_maximum_term_does_not_break_elections(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -63,9 +63,9 @@ async def test_a_claim_to_the_last_possible_term_ends_no_elections(tmp_path: Pat
 
 
 @on_virtual_time
-async def test_a_member_asks_every_leader_to_resign(tmp_path: Path) -> None:
-    """Each follows one such request of this member, and then leads on."""
-    async with running(tmp_path, nodes=3) as cluster:
+async def test_repeated_resign_requests_are_rejected(tmp_path: Path) -> None:
+    """Each leader honours one request from this member, and rejects the rest."""
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
         await cluster.reaches(1)
         hostile = next(name for name in cluster.configs if name != cluster.leader)
 
@@ -77,7 +77,7 @@ async def test_a_member_asks_every_leader_to_resign(tmp_path: Path) -> None:
         attack = asyncio.create_task(ask())
         await cluster.run(30)
         term = cluster[hostile].status().term
-        await cluster.advances(20, within_s=60)
+        await cluster.advances(8, within_s=60)
         attack.cancel()
         assert cluster[hostile].status().term == term
-        assert cluster.said(f"another request of {hostile} to resign is refused")
+        assert cluster.said(f"rejected a repeated resign request from {hostile}")

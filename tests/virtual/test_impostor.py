@@ -1,7 +1,6 @@
-"""A member that turned hostile: rounds go on, the reason is in the log, and the model stays sound.
+"""Malicious messages from a member are rejected with a logged reason; rounds continue and the model stays valid.
 
-What breaks TLS, HTTP or the format of datagrams is tried on real sockets, in ``tests/unit/mesh`` and
-``tests/unit/consensus``.
+Malformed TLS, HTTP and datagrams are tested on real sockets, in ``tests/unit/mesh`` and ``tests/unit/consensus``.
 """
 
 import contextlib
@@ -30,7 +29,7 @@ HONEST = ("node0", "node1")
 
 @contextlib.asynccontextmanager
 async def besieged(folder: Path) -> AsyncIterator[tuple[Cluster, Impostor]]:
-    """Two honest nodes of three at work, slowly enough that a round is open most of the time; node2 is an impostor."""
+    """Run two honest nodes and the impostor node2. Training is slow, so that a round is open most of the time."""
     slowly = {"training_s": lambda random, _: random.uniform(2, 4)}
     async with running(folder, nodes=3, start=False, **slowly) as cluster:
         cluster.start(*HONEST)
@@ -44,7 +43,7 @@ async def besieged(folder: Path) -> AsyncIterator[tuple[Cluster, Impostor]]:
 
 
 def _check_sane(cluster: Cluster) -> None:
-    """No node has a fault or repeats itself, and the newest model is finite and has learnt something."""
+    """Assert that no node has a fault or floods its log, and that the latest model is finite and better than chance."""
     assert not cluster.faults()
     said = defaultdict(list)
     for line in cluster.log:
@@ -57,28 +56,28 @@ def _check_sane(cluster: Cluster) -> None:
     assert newest.judged is not None
     assert math.isfinite(newest.judged.loss)
     assert newest.judged.accuracy > 0.5
-    model = load(cluster["node0"]._services.models.require(newest.digest, "the newest model"))
+    model = load(cluster["node0"]._services.models.require(newest.digest, "the latest model"))
     assert all(np.isfinite(array).all() for array in model.values())
 
 
 @on_virtual_time
-async def test_hostile_updates_are_refused_with_a_reason(tmp_path: Path) -> None:
+async def test_malicious_updates_are_rejected_with_reason(tmp_path: Path) -> None:
     async with besieged(tmp_path) as (cluster, impostor):
-        sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the newest model")
+        sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
         poisoned = {name: np.full_like(array, np.nan) for name, array in load(sound).items()}
         others = {name: array[..., :1].copy() for name, array in load(sound).items()}
         cases: dict[str, Make] = {
             "holds a value that is not finite": lambda: impostor.update(save(poisoned)),
             " is not of shape ": lambda: impostor.update(save(others)),
-            "an update must stand for 1 to": lambda: impostor.update(sound, samples=0),
-            "it is encoded as int8, and this round takes float32": lambda: impostor.update(sound, encoding="int8"),
+            "an update must have 1 to": lambda: impostor.update(sound, samples=0),
+            "encoded as int8": lambda: impostor.update(sound, encoding="int8"),
             "it was trained on another base model": lambda: impostor.update(sound, base="sha256:" + "0" * 64),
             "it is for round 999999": lambda: impostor.update(sound, round_=999_999),
-            "not the leader's of this round": lambda: impostor.update(sound, token=Token(bytes(32), bytes(256))),
+            "token: its signature is not valid": lambda: impostor.update(sound, token=Token(bytes(32), bytes(256))),
         }
         for reason, make in cases.items():
             await _refused(cluster, impostor, make, reason)
-        # Not even an update: bytes that only look like an envelope, and an envelope of rubbish.
+        # Not updates at all: random bytes behind an envelope header, and an envelope with random content.
         assert impostor.announcement is not None
         header = Header(
             EnvelopeKind.TO_LEADER, 1, 1, impostor.announcement.key_id, secrets.token_bytes(SALT_BYTES), b"x" * 256
@@ -86,53 +85,53 @@ async def test_hostile_updates_are_refused_with_a_reason(tmp_path: Path) -> None
         for _ in range(20):
             impostor.mesh.broadcast(EnvelopeMessage(memoryview(format_header(header) + secrets.token_bytes(1000))))
             impostor.send_sealed(secrets.token_bytes(1000))
-        await cluster.until(lambda: cluster.said("an envelope that node2 delivered is refused"))
+        await cluster.until(lambda: cluster.said("rejected an envelope delivered by node2"))
 
 
 async def _refused(cluster: Cluster, impostor: Impostor, make: Make, reason: str) -> None:
-    """Send such updates until one meets an open round; its receipt must give the reason."""
+    """Send updates until one arrives in an open round, and assert that its receipt gives the reason."""
     answers: list[str] = []
     for _ in range(20):
         await cluster.until(lambda: impostor.is_ready)
         impostor.receipts.clear()
         impostor.send_sealed(encode(make()))
         await cluster.until(lambda: impostor.receipts)
-        assert all(not receipt.accepted for receipt in impostor.receipts.values()), "a hostile update counts"
+        assert all(not receipt.accepted for receipt in impostor.receipts.values()), "a malicious update was accepted"
         answers += [receipt.reason for receipt in impostor.receipts.values()]
         if any(reason in answer and "late" not in answer and "no round" not in answer for answer in answers):
             return
         await cluster.run(1)
-    raise AssertionError(f"never refused because {reason!r}: {answers}")
+    raise AssertionError(f"no rejection with the reason {reason!r}: {answers}")
 
 
 @on_virtual_time
-async def test_a_member_counts_once_in_a_round(tmp_path: Path) -> None:
-    """Two sound updates under different ids with its one token: one counts at most, and it gets no second token."""
+async def test_member_contributes_at_most_one_update_per_round(tmp_path: Path) -> None:
+    """Of two valid updates with the same token, at most one is accepted. A second token request is rejected."""
     async with besieged(tmp_path) as (cluster, impostor):
         for _ in range(20):
             await cluster.until(lambda: impostor.is_ready)
-            sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the newest model")
+            sound = cluster["node1"]._services.models.require(cluster.lineage[-1].digest, "the latest model")
             impostor.receipts.clear()
             for update in (impostor.update(sound), impostor.update(sound)):
                 impostor.send_sealed(encode(update))
             await cluster.until(lambda: len(impostor.receipts) == 2)
             receipts = impostor.receipts.values()
-            assert sum(receipt.accepted for receipt in receipts) <= 1, "two updates of one member count"
+            assert sum(receipt.accepted for receipt in receipts) <= 1, "two updates of one member were accepted"
             if any(receipt.reason == "its token was used for another update" for receipt in receipts):
                 break
             await cluster.run(1)
         else:
-            raise AssertionError("no round took the first of two updates")
+            raise AssertionError("no round accepted the first of two updates")
 
         opening = impostor.opening
         assert opening is not None
         another = secrets.token_bytes(255).rjust(256, b"\0")
         impostor.mesh.send(opening.leader, TokenRequest(opening.term, opening.round, another))
-        await cluster.until(lambda: cluster.said("a token for node2 is refused"), within_s=5)
+        await cluster.until(lambda: cluster.said("rejected a token request from node2"), within_s=5)
 
 
 @on_virtual_time
-async def test_a_member_that_poses_as_leader_is_not_followed(tmp_path: Path) -> None:
+async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
     async with besieged(tmp_path) as (cluster, impostor):
         announcement, opening = impostor.announcement, impostor.opening
         assert announcement is not None
@@ -144,7 +143,7 @@ async def test_a_member_that_poses_as_leader_is_not_followed(tmp_path: Path) -> 
             round_ = msgspec.structs.replace(opening, term=term, round=2**61, **ours)
             for statement in (false, round_, false):
                 impostor.mesh.broadcast(impostor.signed(statement))
-        # In the leader's name, with our signature; and with the leader's certificate, which is no secret.
+        # In the leader's name with the impostor's signature: first with its own certificate, then with the leader's.
         forged = impostor.signed(announcement)
         leader = NodeIdentity.load(cluster.configs[announcement.leader].identity, announcement.leader)
         impostor.mesh.broadcast(forged)
@@ -153,8 +152,8 @@ async def test_a_member_that_poses_as_leader_is_not_followed(tmp_path: Path) -> 
         for name in HONEST:
             reasons = " ".join(reason for receiver, _, reason in cluster.network.refused if receiver == name)
             assert "statement: node2 claims to lead a term that" in reasons
-            assert "statement: node2 signed it in the name of another leader" in reasons
-            assert f"statement: the signature is not that of {announcement.leader}" in reasons
+            assert "statement: node2 signed it, but it names another leader" in reasons
+            assert f"statement: the signature of {announcement.leader} is invalid" in reasons
         await cluster.advances(2)
         status = cluster["node0"].status()
         assert status.leader in HONEST
@@ -162,8 +161,8 @@ async def test_a_member_that_poses_as_leader_is_not_followed(tmp_path: Path) -> 
 
 
 @on_virtual_time
-async def test_a_member_asks_for_models_without_end(tmp_path: Path) -> None:
-    """It is sent a few in each round, and can neither ask in another node's name nor hide a request among updates."""
+async def test_model_requests_are_rate_limited(tmp_path: Path) -> None:
+    """A member gets a few models per round, and can't relay a request or disguise it as an update."""
     async with besieged(tmp_path) as (cluster, impostor):
         before, began = len(cluster.lineage), cluster.loop.time()
         while cluster.loop.time() < began + 20:
@@ -171,10 +170,10 @@ async def test_a_member_asks_for_models_without_end(tmp_path: Path) -> None:
             await cluster.run(0.1)
         rounds = len(cluster.lineage) - before + 1
         assert 0 < impostor.models <= 4 * rounds + 2
-        assert cluster.said("a request for a model by node2 is refused")
+        assert cluster.said("rejected a model request from node2")
 
         impostor.ask_for_model(cluster.lineage[-1].digest, by_way_of="node0" if cluster.leader == "node1" else "node1")
         impostor.ask_for_model(cluster.lineage[-1].digest, length=20_000)
         await cluster.run(1)
-        assert "passes on something that is not an update" in {reason for _, _, reason in cluster.network.refused}
-        assert cluster.said("an envelope that node2 delivered is refused: a request for a model has another length")
+        assert "forwarded an envelope that is not an update" in {reason for _, _, reason in cluster.network.refused}
+        assert cluster.said("rejected an envelope delivered by node2: the model request has the wrong length")

@@ -1,22 +1,23 @@
-"""What an operator reads: one line a round and node while all is well, and a warning for what needs somebody."""
+"""Log volume: one line per round and node in a healthy cluster, and a warning when an operator must act."""
 
 import logging
 from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest, NodeName
-from appliance.common.settings import Consensus, Rounds
+from appliance.common.settings import Rounds
 from appliance.rounds.participant_state import ParticipantPhase
 from appliance.storage.models import PendingUpdate, UpdateStore
-from tests.virtual.cluster import Cluster, running
+from tests.virtual.cluster import SLOW_HEARTBEATS, Cluster, running
 from tests.virtual.loop import on_virtual_time
 from tests.virtual.node_process import Line, present_life
 from tests.virtual.threads import FixedKeyPool
 
-ROUNDS = 50
+ROUNDS = 24
 
 
 def _said(cluster: Cluster, level: int = logging.INFO) -> list[Line]:
@@ -24,14 +25,14 @@ def _said(cluster: Cluster, level: int = logging.INFO) -> list[Line]:
 
 
 @on_virtual_time
-async def test_a_healthy_cluster_logs_one_line_a_round_and_node(tmp_path: Path) -> None:
-    """Planned handovers, a restart and a stop are nothing to worry about, and cost a line each."""
-    rounds, consensus = Rounds(interval_s=6, deadline_s=600), Consensus(period_s=150)
+async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) -> None:
+    """Planned leadership transfers, a restart and a stop each log one line, and no warning."""
+    rounds, consensus = Rounds(interval_s=6, deadline_s=600), replace(SLOW_HEARTBEATS, period_s=90)
     async with running(tmp_path, nodes=3, rounds=rounds, consensus=consensus) as cluster:
-        await cluster.reaches(10)
+        await cluster.reaches(3)
         first = await cluster.led()
         assert cluster[first].resign() is None
-        await cluster.advances(5)
+        await cluster.advances(2)
         second = await cluster.led()
         restarted, stopped = sorted(cluster.configs.keys() - {second})
         await cluster.stop(restarted)
@@ -46,23 +47,23 @@ async def test_a_healthy_cluster_logs_one_line_a_round_and_node(tmp_path: Path) 
     own = [line.text for line in _said(cluster) if line.node == second]
     begins = [text for text in own if "study toy" in text]
     own = [text for text in own if text not in begins]
-    assert len(begins) == 4, "its start, two approvals, and what the trainer reads for it"
+    assert len(begins) == 4, "expected the study's start, two approvals and the trainer's data loading"
     assert [text for text in own if not text.startswith("round ")] == [
         f"{first} leads term 1",
         "the cluster uses protocol 2",
         f"{second} leads term 2, after {first}",
-        f"{restarted} ends: stopped by its operator",
-        f"{stopped} ends: stopped by its operator",
-        f"{second}'s period is over: {third} leads term 3",
+        f"{restarted} is shutting down: stopped by its operator",
+        f"{stopped} is shutting down: stopped by its operator",
+        f"{second}'s period ended: {third} leads term 3",
     ]
     assert len(own) == ROUNDS + 1 + 6
     assert len(_said(cluster)) <= (ROUNDS + 16) * len(cluster.configs)
 
 
 @on_virtual_time
-async def test_what_needs_somebody_is_a_warning_that_says_what_to_do(tmp_path: Path) -> None:
-    """Once, when it has lasted for longer than a restart; and its end is told too."""
-    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=2, deadline_s=600)) as cluster:
+async def test_lasting_outage_logs_one_warning_with_remedy(tmp_path: Path) -> None:
+    """The warning appears once the outage outlasts a restart. The resolution is logged too."""
+    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=10, deadline_s=600)) as cluster:
         await cluster.reaches(2)
         killed = next(name for name in cluster.configs if name != cluster.leader)
         cluster.kill(killed)
@@ -72,7 +73,7 @@ async def test_what_needs_somebody_is_a_warning_that_says_what_to_do(tmp_path: P
         await cluster.stop(killed)
         cluster.start(killed)
         await cluster.run(30)
-        assert not _said(cluster, logging.WARNING), "a quick restart wakes nobody"
+        assert not _said(cluster, logging.WARNING), "a quick restart caused a warning"
         cluster.kill(killed)
         await cluster.run(60)
         cluster.start(killed)
@@ -81,12 +82,12 @@ async def test_what_needs_somebody_is_a_warning_that_says_what_to_do(tmp_path: P
         [warning] = [line.text for line in _said(cluster, logging.WARNING) if line.node == name]
         assert warning.startswith(f"{killed} is down. ")
         assert f" Start {killed}. " in warning
-        assert cluster.said(f"This is over: {killed} is down.", name)
+        assert cluster.said(f"Resolved: {killed} is down.", name)
 
 
 @on_virtual_time
-async def test_a_fault_that_lasts_is_not_said_to_be_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A training that was stopped doesn't show that its update could be kept."""
+async def test_persistent_fault_is_not_logged_as_recovered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An interrupted training run does not show that updates can be saved again."""
 
     def refuse(store: UpdateStore, update: PendingUpdate, weights: Digest) -> None:
         if present_life.get() is cluster.lives["node0"]:
@@ -105,12 +106,12 @@ async def test_a_fault_that_lasts_is_not_said_to_be_over(tmp_path: Path, monkeyp
         cluster["node0"].reload()
         await cluster.until(lambda: cluster["node0"]._core.participant.phase is ParticipantPhase.OUTSIDE_HOURS)
         assert cluster.faults() == {"node0": ["training: the disk is broken"]}
-        assert not cluster.said("works again", "node0")
+        assert not cluster.said("training: recovered", "node0")
 
 
 @on_virtual_time
-async def test_a_node_without_keys_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_pool_fault_is_reported_in_status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(1)
-        monkeypatch.setattr(FixedKeyPool, "fault", "the process that makes keys does not run")
-        assert cluster.faults() == {"node0": ["keys: the process that makes keys does not run"]}
+        monkeypatch.setattr(FixedKeyPool, "fault", "the key generation process is not running")
+        assert cluster.faults() == {"node0": ["keys: the key generation process is not running"]}

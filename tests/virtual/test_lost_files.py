@@ -1,4 +1,4 @@
-"""Files that a round needs are damaged or lost: they are made again, or an operator is told what to do."""
+"""Lost or corrupt files that a round needs are recreated, or the operator is told what to do."""
 
 from pathlib import Path
 
@@ -11,9 +11,11 @@ from tests.virtual.loop import on_virtual_time
 from tests.virtual.operators import ask
 
 
-@pytest.mark.parametrize("damage", [b"", b"p2pfl-node kept update 1\nrubbish", None])
+@pytest.mark.parametrize(
+    "damage", [b"", b"p2pfl-node kept update 1\nrubbish", None], ids=["empty", "garbage", "deleted"]
+)
 @on_virtual_time
-async def test_a_damaged_kept_update_is_trained_again(tmp_path: Path, damage: bytes | None) -> None:
+async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damage: bytes | None) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
@@ -27,12 +29,12 @@ async def test_a_damaged_kept_update_is_trained_again(tmp_path: Path, damage: by
             kept.write_bytes(damage)
         await cluster.reaches(round_, within_s=30)
         assert cluster.lineage[round_].updates == len(cluster.configs)
-        assert cluster.said(f"training for round {round_} again", name)
-        assert cluster.said(f"the finished update for round {round_} is lost", name)
+        assert cluster.said(f"repeating training for round {round_}", name)
+        assert cluster.said(f"the pending update for round {round_} is lost", name)
 
 
 @on_virtual_time
-async def test_the_newest_model_is_lost_everywhere(tmp_path: Path) -> None:
+async def test_rollback_recovers_from_loss_of_latest_model_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.reaches(4)
         head = cluster.lineage[-1]

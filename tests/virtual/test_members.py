@@ -1,4 +1,4 @@
-"""Members come and go while the cluster trains, by the steps of docs/operate.md; nobody else's files change."""
+"""Membership changes during training, by the steps in docs/operate.md. The other nodes' configuration is unchanged."""
 
 from pathlib import Path
 
@@ -16,11 +16,11 @@ from tests.virtual.operators import ask, remove
 FIRST = ("node0", "node1", "node2")
 NEW = "node3"
 PATIENT = Rounds(interval_s=0, deadline_s=600)
-"""Where a round waits for this deadline, the test fails."""
+"""A round that waits for this deadline times the test out."""
 
 
 def leave_out(cluster: Cluster, new: NodeName) -> AddMember:
-    """Make a node one that is to join: only its own file knows of it. Return what lets it in."""
+    """Configure a node as joining, and remove it from the others' configuration. Return the request that adds it."""
     everybody = cluster.configs[new].cluster
     others = {name: member for name, member in everybody.members.items() if name != new}
     cluster.change(others, cluster=msgspec.structs.replace(everybody, members=others))
@@ -30,7 +30,7 @@ def leave_out(cluster: Cluster, new: NodeName) -> AddMember:
 
 
 @on_virtual_time
-async def test_a_node_joins_takes_part_and_the_leader_leaves(tmp_path: Path) -> None:
+async def test_node_joins_and_participates_then_leader_leaves(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=PATIENT, start=False) as cluster:
         new = leave_out(cluster, NEW)
         cluster.start(*FIRST)
@@ -43,10 +43,10 @@ async def test_a_node_joins_takes_part_and_the_leader_leaves(tmp_path: Path) -> 
         follower = next(name for name in FIRST if name != leader)
         await ask(cluster, follower, new)
         await cluster.until(lambda: NEW in cluster[follower].members().voters)
-        with pytest.raises(OperatorError, match=f"node3 can't be at .*: {follower} is there"):
+        with pytest.raises(OperatorError, match=f"node3 can't use .*: {follower} "):
             await ask(cluster, leader, msgspec.structs.replace(new, mesh_port=cluster.configs[follower].me.mesh_port))
         await cluster.until(lambda: cluster.lineage[-1].updates == 4)
-        # A node that starts again reads a file that doesn't know of the new one.
+        # A restarted node reads a configuration that does not list the new member.
         await cluster.stop(follower)
         cluster.start(follower)
         await cluster.advances(2)
@@ -66,7 +66,7 @@ async def test_a_node_joins_takes_part_and_the_leader_leaves(tmp_path: Path) -> 
 
 
 @on_virtual_time
-async def test_a_node_whose_file_names_other_members_is_told_why_it_can_not_join(tmp_path: Path) -> None:
+async def test_joining_node_with_wrong_member_list_reports_mismatch(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=PATIENT, start=False) as cluster:
         new, right = leave_out(cluster, NEW), cluster.configs[NEW].cluster
         lacking = {name: member for name, member in right.members.items() if name != "node2"}
@@ -76,7 +76,7 @@ async def test_a_node_whose_file_names_other_members_is_told_why_it_can_not_join
         await ask(cluster, "node0", new)
         await cluster.until(lambda: cluster[NEW].status().faults)
         [problem] = cluster[NEW].status().problems
-        assert "says that others vote than cluster.members names" in problem.what
+        assert "differ from cluster.members" in problem.what
         await cluster.run(30)
         assert NEW not in cluster["node0"].members().voters
 
@@ -88,7 +88,7 @@ async def test_a_node_whose_file_names_other_members_is_told_why_it_can_not_join
 
 
 @on_virtual_time
-async def test_a_node_that_is_added_and_does_not_run_holds_nobody_up(tmp_path: Path) -> None:
+async def test_added_node_that_never_starts_does_not_block_rounds(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=PATIENT, start=False) as cluster:
         ghost = leave_out(cluster, NEW)
         cluster.start(*FIRST)
@@ -97,7 +97,7 @@ async def test_a_node_that_is_added_and_does_not_run_holds_nobody_up(tmp_path: P
         await ask(cluster, leader, ghost)
         await cluster.until(lambda: NEW in cluster[leader].members().learners)
         cluster.kill(next(name for name in FIRST if name != leader))
-        # Two of three that vote: a majority, as it was before.
+        # Two of the three voters are still a majority.
         await cluster.advances(2)
         await remove(cluster, NEW, leader)
         await cluster.until(lambda: cluster[leader].status().peers.keys() == set(FIRST) - {leader})
@@ -105,7 +105,7 @@ async def test_a_node_that_is_added_and_does_not_run_holds_nobody_up(tmp_path: P
 
 
 @on_virtual_time
-async def test_rounds_go_on_while_members_come_and_go(tmp_path: Path) -> None:
+async def test_rounds_continue_during_membership_changes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=PATIENT, start=False) as cluster:
         new = leave_out(cluster, NEW)
         cluster.start(*FIRST)
@@ -122,8 +122,8 @@ async def test_rounds_go_on_while_members_come_and_go(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_removed_node_comes_back_though_it_never_heard_of_the_leader(tmp_path: Path) -> None:
-    """Its own log says who was a member when it was removed. The leader came back after that."""
+async def test_removed_node_rejoins_under_leader_unknown_to_it(tmp_path: Path) -> None:
+    """Its log has the membership at the time of its removal. The current leader rejoined after that."""
     async with running(tmp_path, nodes=5, compact_after=6) as cluster:
         await cluster.reaches(1)
         first = await cluster.led()
@@ -135,12 +135,12 @@ async def test_a_removed_node_comes_back_though_it_never_heard_of_the_leader(tmp
             cluster[leader].resign()
             await cluster.run(3)
         models = len(cluster.lineage)
-        await cluster.until(lambda: len(cluster.lineage) > models + 6)  # only a snapshot has the rest
+        await cluster.until(lambda: len(cluster.lineage) > models + 6)  # so that it must catch up from a snapshot
         await comes_back(cluster, later, away)
 
 
 async def comes_back(cluster: Cluster, leader: NodeName, name: NodeName) -> None:
-    """Add a removed node again, and wait until it votes."""
+    """Add a removed node again, and wait until it is a voter."""
     place = cluster.configs[name].cluster.members[name]
     await ask(cluster, leader, AddMember(name, place.host, place.mesh_port, place.consensus_port))
     await cluster.until(lambda: name in cluster[leader].members().voters, within_s=10)

@@ -16,18 +16,18 @@ ODD = "node3"
 
 
 def _seen(cluster: Cluster, name: NodeName = ODD) -> set[SiteView]:
-    """Return what the other nodes show of a site."""
+    """Return the other nodes' views of a site."""
     return {node.status().sites[name] for other, node in cluster.up.items() if other != name}
 
 
 async def _is_missing(cluster: Cluster, reason: str) -> None:
-    """Wait until all nodes, the lineage and the log of all say who is missing and why."""
+    """Wait until the other nodes report the site as missing for this reason, in status, lineage and log."""
     await cluster.until(lambda: _seen(cluster) == {SiteView("missing", reason)}, within_s=30)
     await cluster.advances(3, *(cluster.configs.keys() - {ODD}))
     assert _seen(cluster) == {SiteView("missing", reason)}
     for name in cluster.up.keys() - {ODD}:
         assert cluster[name].lineage()[-1].absent == {ODD: reason}
-        assert cluster.said(f"4 members, 3 updates: not {ODD} ({reason})", name)
+        assert cluster.said(f"4 members, 3 updates: missing {ODD} ({reason})", name)
 
 
 async def _is_back(cluster: Cluster) -> None:
@@ -37,7 +37,7 @@ async def _is_back(cluster: Cluster) -> None:
 
 
 @on_virtual_time
-async def test_a_node_that_died_and_one_that_was_stopped(tmp_path: Path) -> None:
+async def test_crashed_and_stopped_sites_are_reported_with_distinct_reasons(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
         await cluster.reaches(2)
         cluster.kill(ODD)
@@ -51,7 +51,7 @@ async def test_a_node_that_died_and_one_that_was_stopped(tmp_path: Path) -> None
 
 
 @on_virtual_time
-async def test_a_full_disk(tmp_path: Path) -> None:
+async def test_site_with_full_disk_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
         await cluster.reaches(2)
         cluster.full.add(ODD)
@@ -61,7 +61,7 @@ async def test_a_full_disk(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_task_that_fails_at_one_site(tmp_path: Path) -> None:
+async def test_site_with_failing_task_is_reported_missing(tmp_path: Path) -> None:
     task = msgspec.structs.replace(TOY, options={"odd": "raises", "at": [3]})
     async with running(tmp_path, nodes=4, task=task) as cluster:
         await cluster.reaches(1)
@@ -69,7 +69,7 @@ async def test_a_task_that_fails_at_one_site(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_site_that_may_not_train_now(tmp_path: Path) -> None:
+async def test_site_outside_training_hours_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, start=False) as cluster:
         cluster.change_trainer(ODD, hours=("00:00-00:01",))  # virtual time begins at noon
         cluster.start()
@@ -78,7 +78,7 @@ async def test_a_site_that_may_not_train_now(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_site_whose_rows_may_tell_no_more(tmp_path: Path) -> None:
+async def test_site_that_requires_privacy_budget_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, start=False) as cluster:
         data = cluster.configs[ODD].data
         limited = {name: msgspec.structs.replace(each, epsilon=1.0) for name, each in data.items()}
@@ -86,11 +86,11 @@ async def test_a_site_whose_rows_may_tell_no_more(tmp_path: Path) -> None:
         cluster.start()
         await cluster.reaches(1)
         await _is_missing(cluster, "its privacy budget is spent")
-        assert cluster.said("the study toy has no privacy budget, and this site wants one", ODD)
+        assert cluster.said("the study toy has no privacy budget", ODD)
 
 
 @on_virtual_time
-async def test_a_site_that_has_not_approved_the_study(tmp_path: Path) -> None:
+async def test_site_without_approval_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, start=False) as cluster:
         ask_first(cluster, ODD)
         cluster.start()
@@ -106,7 +106,7 @@ async def test_a_site_that_has_not_approved_the_study(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_while_a_round_is_open_every_node_says_whose_training_it_waits_for(tmp_path: Path) -> None:
+async def test_all_nodes_name_straggler_while_round_is_open(tmp_path: Path) -> None:
     def training_s(random: Random, name: NodeName) -> float:
         return 30.0 if name == ODD else random.uniform(0.2, 0.3)
 

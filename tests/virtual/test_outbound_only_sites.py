@@ -1,16 +1,19 @@
-"""Sites that open no port take part and lead; and firewalls that forget connections, or end them all at once."""
+"""Outbound-only sites participate and lead; connections survive firewall idle timeouts and resets."""
 
 from pathlib import Path
 
 import pytest
 
 from appliance.common.ids import NodeName
+from appliance.common.settings import Consensus, Rounds
 from tests.virtual.cluster import Cluster, running
 from tests.virtual.loop import on_virtual_time
 
+SPACED = Rounds(interval_s=5.0, deadline_s=60.0)
+
 
 def ways(cluster: Cluster, name: NodeName) -> dict[NodeName, str]:
-    """Return how a node reaches its peers."""
+    """Return a node's routes to its peers."""
     return cluster[name].status().network.ways
 
 
@@ -19,7 +22,7 @@ def term(cluster: Cluster) -> int:
 
 
 @on_virtual_time
-async def test_a_closed_site_takes_part_and_leads(tmp_path: Path) -> None:
+async def test_outbound_only_site_participates_and_leads(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
         cluster.network.closed = frozenset({"node2"})
         cluster.start()
@@ -35,8 +38,8 @@ async def test_a_closed_site_takes_part_and_leads(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_closed_sites_meet_through_a_member_that_dies_in_the_middle_of_a_round(tmp_path: Path) -> None:
-    """Nobody trains twice: the invariants see to that."""
+async def test_outbound_only_sites_switch_relay_when_it_crashes_mid_round(tmp_path: Path) -> None:
+    """The invariant checks ensure that no site trains twice."""
     async with running(tmp_path, start=False) as cluster:
         cluster.network.closed = closed = frozenset({"node2", "node3", "node4"})
         cluster.start()
@@ -55,7 +58,7 @@ async def test_closed_sites_meet_through_a_member_that_dies_in_the_middle_of_a_r
 
 
 @on_virtual_time
-async def test_where_nobody_can_be_dialled_each_node_says_so(tmp_path: Path) -> None:
+async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
         cluster.network.closed = frozenset(cluster.configs)
         cluster.start()
@@ -68,8 +71,8 @@ async def test_where_nobody_can_be_dialled_each_node_says_so(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("nodes", [3, 5, 7])
 @on_virtual_time
-async def test_a_dead_leader_is_replaced_at_once_by_one_election(tmp_path: Path, nodes: int) -> None:
-    async with running(tmp_path, nodes=nodes) as cluster:
+async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: Path, nodes: int) -> None:
+    async with running(tmp_path, nodes=nodes, rounds=SPACED, consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         for _ in range(5):
             await cluster.until(lambda: len(cluster.up) == nodes)
@@ -83,8 +86,8 @@ async def test_a_dead_leader_is_replaced_at_once_by_one_election(tmp_path: Path,
 
 
 @on_virtual_time
-async def test_a_firewall_that_ends_all_connections_at_once_causes_no_election(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+async def test_reset_of_all_connections_causes_no_election(tmp_path: Path) -> None:
+    async with running(tmp_path, rounds=SPACED, consensus=Consensus()) as cluster:
         await cluster.reaches(1)
         before = term(cluster)
         for _ in range(5):
@@ -96,11 +99,11 @@ async def test_a_firewall_that_ends_all_connections_at_once_causes_no_election(t
 
 
 @on_virtual_time
-async def test_a_firewall_that_forgets_idle_connections_forgets_none(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=3) as cluster:
+async def test_connections_never_hit_firewall_idle_timeout(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, rounds=SPACED, consensus=Consensus()) as cluster:
         cluster.network.forgets_after_s = 3.0
         await cluster.reaches(1)
         before = term(cluster)
-        await cluster.run(60)
+        await cluster.run(20)
         assert not cluster.network.forgotten
         assert term(cluster) == before

@@ -1,4 +1,4 @@
-"""A protocol's rules begin with one entry: at once in a new cluster, else when all members have signed it."""
+"""One log entry activates a protocol version: at once in a new cluster, otherwise after all members have signed it."""
 
 import msgspec
 import pytest
@@ -21,7 +21,7 @@ def asks_to_finalize(cluster):
 
 
 @on_virtual_time
-async def test_a_new_cluster_has_the_rules_while_a_founder_is_down(tmp_path):
+async def test_new_cluster_uses_protocol_2_while_one_founder_is_down(tmp_path):
     async with running(tmp_path, nodes=4, start=False) as cluster:
         cluster.start("node0", "node1", "node2")
         await cluster.reaches(1)
@@ -57,7 +57,7 @@ async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(t
 
 @pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time
-async def test_a_node_joins_and_an_operator_rolls_back(tmp_path, protocol):
+async def test_join_and_rollback_work_in_both_protocols(tmp_path, protocol):
     async with running(tmp_path, nodes=5, protocol=protocol, start=False) as cluster:
         request = leave_out(cluster, "node4")
         cluster.start()
@@ -73,8 +73,8 @@ async def test_a_node_joins_and_an_operator_rolls_back(tmp_path, protocol):
 
 
 @on_virtual_time
-async def test_a_node_without_shares_unmasks_the_sum_before_it_signs_the_model(tmp_path):
-    """It was down when the shares were dealt, and is needed for the quorum when the model is proposed."""
+async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
+    """It was down when the shares were distributed, and is needed for the quorum when the model is proposed."""
     privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0)
     async with running(tmp_path, nodes=4, privacy=privacy, rounds=rounds) as cluster:
         await cluster.reaches(2)

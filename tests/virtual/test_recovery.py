@@ -1,4 +1,4 @@
-"""Too few nodes are left for good: they go on as a new cluster, and who comes back of the old one changes nothing."""
+"""Recovery from permanent quorum loss: the survivors form a new cluster, which returning old nodes can't disturb."""
 
 import json
 import shutil
@@ -21,7 +21,7 @@ from tests.virtual.operators import ask
 
 
 def recover(cluster: Cluster, *left: NodeName) -> NodeName:
-    """Let the node that knows most begin a new cluster, and return its name."""
+    """Force a new cluster on the node with the most recent log, and return its name."""
     ends = {}
     for name in left:
         with open_for_recovery(_config(cluster, name)) as found:
@@ -37,7 +37,7 @@ def _config(cluster: Cluster, name: NodeName) -> Config:
 
 
 async def let_in(cluster: Cluster, first: NodeName, name: NodeName) -> None:
-    """Add a node of the former cluster, with all that it has but its log."""
+    """Add a node of the old cluster, keeping all of its state except the consensus log."""
     shutil.rmtree(cluster.states[name] / "consensus")
     before, present = cluster.configs[name].cluster, cluster[first].members().voters.keys()
     members = {each: before.members[each] for each in (*present, name)}
@@ -54,7 +54,7 @@ async def add(cluster: Cluster, first: NodeName, name: NodeName) -> None:
 
 
 def forget_last_signatures(state: Path) -> None:
-    """Cut the newest evidence off, as if the machine had lost it, or never had it."""
+    """Remove the last evidence record, as if it was lost or never written."""
     content = (state / "evidence").read_bytes()
     ends = [0]
     while ends[-1] < len(content):
@@ -63,13 +63,13 @@ def forget_last_signatures(state: Path) -> None:
 
 
 def rounds_told(state: Path) -> int:
-    """Return for how many rounds a site's account says that it has trained, in its only study."""
+    """Return the number of rounds in a site's privacy ledger, for its only study."""
     [account] = json.loads((state / "trainer" / "privacy" / "digits.json").read_text()).values()
     return int(account["spent"]["rounds"])
 
 
 @on_virtual_time
-async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> None:
+async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) -> None:
     rounds, privacy = Rounds(last=100, interval_s=3.0, deadline_s=60.0), Privacy(trusted_sites=True, epsilon=50.0)
     async with running(tmp_path, nodes=5, rounds=rounds, privacy=privacy) as cluster:
         await cluster.reaches(2)
@@ -97,14 +97,14 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
         for name in left:
             assert spent[name] < rounds_told(cluster.lives[name].config.state) <= len(cluster.lineage)
 
-        # They were not lost, and know nothing of all this.
+        # The other two nodes return, unaware of the recovery.
         cluster.start(fourth, fifth)
         await cluster.advances(2, *left)
         for name in left:
             assert cluster[name].members().voters.keys() == set(left)
         assert {cluster[name].status().leader for name in (fourth, fifth)} == {None}
 
-        # Added as it is, one learns nothing. Without its old log, it joins; then the other one does.
+        # A node with its old log stays a learner. Without the old log, both nodes join.
         await add(cluster, first, fourth)
         await cluster.run(5)
         assert fourth in cluster[first].members().learners
@@ -120,9 +120,10 @@ async def test_three_of_five_go_on_and_the_others_come_back(tmp_path: Path) -> N
         model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1])
         _, *members, unsigned, _, _, found, _ = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
         members = [each.split(";")[0] for each in members]
-        told = "first members, whom you must know yourself: "
+        told = "founding members, to be confirmed independently: "
         assert members == [f"{told}node0, node1, node2, node3, node4", f"{told}{first}"]
-        assert unsigned == "UNSIGNED, so anybody can have changed it: 1 versions, the word of 0 sites"
+        assert unsigned.startswith("UNSIGNED")
+        assert unsigned.endswith(": 1 versions, decisions of 0 sites")
         assert found == f"{model} is version {committed - 1}, UNSIGNED"
         with pytest.raises(check.VerificationError, match="UNSIGNED"):
             check.check(

@@ -1,4 +1,4 @@
-"""A running node reads its configuration again: what can change does, and a bad file changes nothing."""
+"""Configuration reload on a running node."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -11,8 +11,8 @@ from tests.virtual.loop import on_virtual_time
 
 
 @on_virtual_time
-async def test_training_hours_change_on_a_running_node(tmp_path: Path) -> None:
-    """Nobody waits for the deadline, ten minutes away: a node outside its hours is left out, and comes in again."""
+async def test_reload_applies_training_hours_without_restart(tmp_path: Path) -> None:
+    """Rounds skip a node outside its hours without waiting for the deadline, and include it after the reload."""
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=0, deadline_s=600), start=False) as cluster:
         opens = cluster._began[0] + timedelta(hours=2)
         cluster.change_trainer("node2", hours=(f"{opens:%H:%M}-{opens + timedelta(hours=1):%H:%M}",))

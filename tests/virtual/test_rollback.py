@@ -1,4 +1,4 @@
-"""Going back to an earlier model, and the guard that does so by itself."""
+"""Manual and automatic rollback to an earlier model."""
 
 import re
 from pathlib import Path
@@ -18,7 +18,7 @@ from tests.virtual.trainer import VirtualTrainer
 
 
 @on_virtual_time
-async def test_the_cluster_goes_back_to_an_earlier_model(tmp_path: Path) -> None:
+async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
         cluster.change(cluster.configs, models=Models(keep=1000))
         cluster.start()
@@ -37,11 +37,11 @@ async def test_the_cluster_goes_back_to_an_earlier_model(tmp_path: Path) -> None
         assert (after.base, after.updates) == (back.digest, 3)
         assert all(cluster.holds(name, back) for name in cluster.configs)
         assert cluster.said(
-            f"round {back.round}: version {back.version} has the bytes of version 1 again: an operator asked for it",
+            f"round {back.round}: version {back.version} is a rollback to version 1: an operator asked for it",
             follower,
         )
 
-        # It is in what a node reads when it starts again, and what every node can give away.
+        # The rollback survives a restart, and the node can export its model.
         await cluster.stop(follower)
         cluster.start(follower)
         await cluster.reaches(back.version, follower)
@@ -50,8 +50,8 @@ async def test_the_cluster_goes_back_to_an_earlier_model(tmp_path: Path) -> None
 
 
 @on_virtual_time
-async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(tmp_path: Path) -> None:
-    """It wrote long entries in parts. Its log ends with the first of them, and goes on."""
+async def test_log_continues_after_incomplete_multipart_entry_of_version_0_1(tmp_path: Path) -> None:
+    """Version 0.1 split long entries into parts. Here the leader crashes after the first part."""
     async with running(tmp_path, nodes=3, compact_after=6) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -70,7 +70,7 @@ async def test_a_leader_of_an_earlier_version_died_between_two_parts_of_a_model(
 
 
 def learn_at(cluster: Cluster, rate: float) -> None:
-    """Have all trainers go wrong at once, or right again: no study can say so."""
+    """Override the learning rate of all trainers, which a running study can't do."""
     for node in cluster.up.values():
         site = node._services.trainer
         assert isinstance(site, VirtualTrainer)
@@ -80,8 +80,8 @@ def learn_at(cluster: Cluster, rate: float) -> None:
 
 
 @on_virtual_time
-async def test_the_cluster_goes_back_from_a_model_that_an_absurd_learning_rate_ruined(tmp_path: Path) -> None:
-    """As in the paper, where the average fell to 71 % at a learning rate of 1e-2, and rounds went on from there."""
+async def test_model_ruined_by_bad_learning_rate_is_rolled_back_automatically(tmp_path: Path) -> None:
+    """In the paper, average accuracy fell to 71 % at a learning rate of 1e-2, and training continued from there."""
     good, absurd = 0.02, -1.0  # with a large positive rate, this task can stay accurate by chance
     rounds, training = Rounds(interval_s=3.5), Training(learning_rate=good)  # so the rate changes between rounds
     async with running(tmp_path, nodes=3, seed=6, task=WIDE_TOY, training=training, rounds=rounds) as cluster:
@@ -96,18 +96,18 @@ async def test_the_cluster_goes_back_from_a_model_that_an_absurd_learning_rate_r
         assert entry.judged.accuracy < 0.8
         assert (entry.digest, entry.updates) == (best.digest, 0)
         assert re.match(r"accuracy went from 0\.\d+ \(version \d+\) to ", entry.because)
-        assert cluster.said(f"version {entry.version} has the bytes of version {best.version} again: accuracy went")
+        assert cluster.said(f"version {entry.version} is a rollback to version {best.version}: accuracy went")
         await cluster.advances(2)
         assert cluster.lineage[entry.version + 1].base == best.digest
         assert _accuracy(cluster) > 0.8
-        # What was made and dropped does not pile up on anybody's disk.
+        # Discarded models do not accumulate on disk.
         known = {model.digest for model in cluster.lineage}
         assert all(len(node._core.stored - known) <= 1 for node in cluster.up.values()), (
-            "only the one under way is extra"
+            "only the current round's model may be uncommitted"
         )
 
 
 def _accuracy(cluster: Cluster) -> float:
-    """Return the accuracy of the newest judged model."""
+    """Return the accuracy of the latest evaluated model."""
     judged = [model.judged.accuracy for model in cluster.lineage if model.judged is not None]
     return judged[-1] if judged else 0.0

@@ -1,4 +1,4 @@
-"""Whole nodes whose updates are summed while they are locked (``appliance.exchange.secagg``)."""
+"""Secure aggregation (``appliance.exchange.secagg``) with full nodes."""
 
 import dataclasses
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from appliance.aggregation.wide_integers import Digits
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, Term
 from appliance.common.model_metadata import Metrics
 from appliance.common.settings import Aggregation, Consensus, Data, Privacy, Rounds
-from appliance.exchange.secagg import jobs as work
+from appliance.exchange.secagg import jobs
 from appliance.node.handlers.secagg_participant import SecAggParticipantHandler
 from appliance.protocol.messages import MeshMessage
 from appliance.protocol.requests import RollBack
@@ -36,13 +36,13 @@ SUM = Privacy(exchange="sum")
 
 
 def help_no_more(cluster: Cluster, *names: NodeName) -> None:
-    """Have these nodes send nothing that opens a sum."""
+    """Stop these nodes from sending unmask shares."""
     for name in names:
         vars(cluster[name]._dispatcher._secagg_participant)["_send_unmask_shares"] = lambda *_: None
 
 
 def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
-    """Return a method that helps to open sums, but nobody does any more once ``is_over`` is true."""
+    """Return a ``_send_unmask_shares`` that does nothing once ``is_over()`` is true."""
     helps = SecAggParticipantHandler._send_unmask_shares
 
     def help_to_open(self: SecAggParticipantHandler, *what: Any) -> None:
@@ -53,22 +53,22 @@ def helping_until(is_over: Callable[[], bool]) -> Callable[..., None]:
 
 
 @on_virtual_time
-async def test_rounds_are_committed_and_the_lineage_names_their_sums(tmp_path: Path) -> None:
+async def test_rounds_commit_and_lineage_records_their_cohorts(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, last=3)) as cluster:
         await cluster.reaches(5)
         assert [model.updates for model in cluster.lineage] == [0, 5, 5, 5, 5, 5]
         assert len({model.roster for model in cluster.lineage[1:]}) == 5
         assert cluster.lineage[-1].is_tally
         assert all(model.judged for model in cluster.lineage[3:])
-        # Site number i has 8 * 2**i training samples; the first round tells how many they are together.
+        # Site i has 8 * 2**i training samples. The first round reveals their total.
         assert {model.samples for model in cluster.lineage[1:]} == {8 + 16 + 32 + 64 + 128}
         assert not cluster.faults()
 
 
 @on_virtual_time
-async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_path: Path) -> None:
-    """From the commit of the locked sum on, any four can open it."""
-    async with running(tmp_path, privacy=SUM) as cluster:
+async def test_update_counts_if_site_crashes_after_masked_sum_is_committed(tmp_path: Path) -> None:
+    """Once the masked sum is committed, any four of the five nodes can unmask it."""
+    async with running(tmp_path, privacy=SUM, consensus=Consensus()) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         node = cluster[leader]
@@ -84,9 +84,11 @@ async def test_one_of_five_dies_after_it_has_finished_and_its_update_counts(tmp_
 
 @pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedUpdate])
 @on_virtual_time
-async def test_one_of_five_dies_while_masks_are_made(tmp_path: Path, last: type[MeshMessage]) -> None:
-    """Instead of sending its first message of this kind. The others mask anew without it. Nobody trains again."""
-    async with running(tmp_path, privacy=SUM) as cluster:
+async def test_round_completes_without_site_that_crashes_during_masking(
+    tmp_path: Path, last: type[MeshMessage]
+) -> None:
+    """It crashes instead of sending its first ``last`` message. The others mask again, without retraining."""
+    async with running(tmp_path, privacy=SUM, consensus=Consensus()) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         victim = next(name for name in cluster.configs if name != leader)
@@ -107,7 +109,7 @@ async def test_one_of_five_dies_while_masks_are_made(tmp_path: Path, last: type[
 
 
 @on_virtual_time
-async def test_the_next_leader_opens_what_was_committed(tmp_path: Path) -> None:
+async def test_new_leader_unmasks_committed_sum(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM, consensus=Consensus(heartbeat_interval_s=0.15)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -122,8 +124,8 @@ async def test_the_next_leader_opens_what_was_committed(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_with_too_few_holders_the_round_ends_with_its_base(tmp_path: Path) -> None:
-    """If more may work together than consensus bears liars, four of five must help."""
+async def test_round_falls_back_to_base_model_with_too_few_share_holders(tmp_path: Path) -> None:
+    """With ``colluding`` above the Byzantine fault threshold, unmasking needs four of the five nodes."""
     privacy, rounds = Privacy("sum", colluding=2), Rounds(interval_s=0.0, deadline_s=10.0)
     async with running(tmp_path, privacy=privacy, rounds=rounds) as cluster:
         await cluster.reaches(3)
@@ -138,8 +140,8 @@ async def test_with_too_few_holders_the_round_ends_with_its_base(tmp_path: Path)
 
 
 @on_virtual_time
-async def test_what_is_committed_is_opened_though_others_are_missing_by_then(tmp_path: Path) -> None:
-    """Four of five hold its locks. One of them dies, and the fifth comes back: that is a quorum, and three can help."""
+async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_path: Path) -> None:
+    """Four of five hold shares. One of them crashes and the fifth returns, leaving a quorum and three holders."""
     async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -158,8 +160,8 @@ async def test_what_is_committed_is_opened_though_others_are_missing_by_then(tmp
 
 
 @on_virtual_time
-async def test_no_two_sums_on_one_model_have_the_updates_of_other_sites(tmp_path: Path) -> None:
-    """Their difference would be what a single site counts. The study waits for it until the deadline, and goes on."""
+async def test_base_model_is_never_reused_with_different_cohort(tmp_path: Path) -> None:
+    """The sums' difference would reveal one site's statistics. The study waits for the deadline, and continues."""
     async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
         await cluster.reaches(4)
         leader = await cluster.led()
@@ -175,8 +177,8 @@ async def test_no_two_sums_on_one_model_have_the_updates_of_other_sites(tmp_path
 
 
 @on_virtual_time
-async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path) -> None:
-    """Only the sites that have judged this model may do it again, so nobody does."""
+async def test_study_finishes_after_final_rollback_despite_missing_site(tmp_path: Path) -> None:
+    """Only the same cohort may evaluate this model again, so the evaluation is skipped."""
     rounds = Rounds(last=4, quorum=5, interval_s=0.0, deadline_s=10.0)  # so the last round waits for the rollback
     async with running(tmp_path, privacy=SUM, rounds=rounds) as cluster:
         await cluster.reaches(5)
@@ -191,7 +193,7 @@ async def test_a_study_that_goes_back_at_its_end_waits_for_nobody(tmp_path: Path
 
 
 @on_virtual_time
-async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tmp_path: Path) -> None:
+async def test_study_finishes_if_final_evaluation_cannot_be_unmasked(tmp_path: Path) -> None:
     privacy, rounds = Privacy("sum", colluding=2), Rounds(last=3, interval_s=0.0, deadline_s=10.0)
     async with running(tmp_path, privacy=privacy, rounds=rounds) as cluster:
         await cluster.reaches(3)
@@ -211,8 +213,8 @@ async def test_a_study_ends_though_nobody_can_read_how_good_its_last_model_is(tm
 
 
 @on_virtual_time
-async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_classes(tmp_path: Path) -> None:
-    """The totals fall by what it tells in other rounds: numbers in coarse steps, and counts of a part of its rows."""
+async def test_site_dropout_reveals_neither_exact_sample_count_nor_class_counts(tmp_path: Path) -> None:
+    """The totals drop only by the site's reported values: a rounded count, and statistics of a subsample."""
     read = dict[Round, Counts]()
 
     def judged(told: Digits, agenda: RoundPlan, sites: int) -> Metrics | None:
@@ -220,7 +222,7 @@ async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_cla
         return read[agenda.round].metrics()
 
     task = msgspec.structs.replace(TOY, options={"more": 5, "classes": 2})
-    with mock.patch.object(work, "_decode_metrics", judged):
+    with mock.patch.object(jobs, "_decode_metrics", judged):
         async with running(tmp_path, privacy=SUM, task=task) as cluster:
             await cluster.reaches(4)
             leader = await cluster.led()
@@ -237,12 +239,12 @@ async def test_a_site_that_is_off_for_a_night_tells_neither_its_rows_nor_its_cla
     found = read[with_it.round].answers[2] - read[without_it.round].answers[2]
     assert found.sum() == round_down_count(held_out) != held_out
     assert here is not None
-    assert here.metrics.samples == held_out, "a site's own operator sees all"
+    assert here.metrics.samples == held_out, "a site's own operator must see exact counts"
     assert (found != np.bincount(labels)).all()
 
 
 @on_virtual_time
-async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path: Path) -> None:
+async def test_leader_cannot_commit_model_that_differs_from_sum(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=5.0)) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
@@ -258,7 +260,7 @@ async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path
             actions = aggregated(term, round_, dataclasses.replace(what, digest=made[-1]), now)
             current = core.aggregator._current
             assert current is not None
-            current.stored_by |= core.aggregator.membership.members  # it says that the others have it
+            current.stored_by |= core.aggregator.membership.members  # pretend that all nodes store it
             return [*actions, *core.aggregator.tick(now)]
 
         vars(core.aggregator)["on_aggregated"] = lie
@@ -270,19 +272,17 @@ async def test_a_leader_has_no_other_model_committed_than_the_sum_gives(tmp_path
 
 @pytest.mark.parametrize("strategy", ["fedavgm", "fedadam"])
 @on_virtual_time
-async def test_a_server_optimizer_steps_on_every_node(tmp_path: Path, strategy: str) -> None:
+async def test_server_optimizer_step_is_reproduced_on_every_node(tmp_path: Path, strategy: str) -> None:
     aggregation = Aggregation(strategy)  # type: ignore[arg-type]
     async with running(tmp_path, nodes=3, privacy=SUM, aggregation=aggregation) as cluster:
         await cluster.reaches(4)
         assert not cluster.faults()
 
 
-@pytest.mark.parametrize(
-    ("nodes", "quorum", "why"), [(3, None, "it needs the updates of 3 sites"), (5, 5, "(quorum 5)")]
-)
+@pytest.mark.parametrize(("nodes", "quorum", "reason"), [(3, None, "updates from 3 sites"), (5, 5, "(quorum 5)")])
 @on_virtual_time
-async def test_a_round_waits_for_a_site_that_it_needs(tmp_path: Path, nodes: int, quorum: int | None, why: str) -> None:
-    """Each of two sites could calculate the other's update. Two sums, with and without a site, tell what it has."""
+async def test_round_waits_for_required_site(tmp_path: Path, nodes: int, quorum: int | None, reason: str) -> None:
+    """Each of two sites could derive the other's update. Sums with and without a site would reveal its data."""
     rounds = Rounds(interval_s=0.0, deadline_s=10.0, quorum=quorum)
     async with running(tmp_path, nodes=nodes, privacy=SUM, rounds=rounds) as cluster:
         await cluster.reaches(2)
@@ -293,36 +293,39 @@ async def test_a_round_waits_for_a_site_that_it_needs(tmp_path: Path, nodes: int
         assert len(cluster.lineage) == models
         leader = await cluster.led()
         [wait] = [wait for wait in cluster[leader].status().waiting if wait.who == "aggregator"]
-        assert why in wait.reason
+        assert reason in wait.reason
         cluster.start("node2")
         await cluster.reaches(models + 2)
         assert {model.updates for model in cluster.lineage[1:]} == {nodes}
 
 
 @on_virtual_time
-async def test_an_update_that_is_lost_before_it_is_masked_is_trained_again(tmp_path: Path) -> None:
+async def test_update_lost_before_masking_is_retrained(tmp_path: Path) -> None:
     async with running(tmp_path, privacy=SUM) as cluster:
         await cluster.reaches(2)
         work = cluster["node3"]._services.secagg_jobs
         mask = work.mask
         vars(work)["mask"] = lambda *_: _lose(cluster, "node3")
-        await cluster.until(lambda: cluster.said("is trained again", "node3"))
+        await cluster.until(lambda: cluster.said("training it again", "node3"))
         vars(work)["mask"] = mask
         await cluster.advances(2)
         assert cluster.lineage[-1].updates == 5
 
 
 def _lose(cluster: Cluster, name: NodeName) -> Absent:
-    """Remove a node's finished update, as a damaged disk does."""
+    """Delete a node's pending update, as a disk fault would."""
     cluster[name]._services.participant_jobs._updates.clear()
     cluster.files_are_damaged()
     return Absent("it was damaged", damaged=True)
 
 
 @on_virtual_time
-async def test_the_rollback_that_the_metrics_of_a_sum_call_for_is_committed(tmp_path, monkeypatch):
-    """The toy task never gets worse, so all nodes are told that version 4 does."""
-    monkeypatch.setattr("appliance.rounds.best_model.Best.fallen", lambda _, head, __: "worse" * (head.version == 4))
+async def test_automatic_rollback_is_committed_with_secure_aggregation(tmp_path, monkeypatch):
+    """The toy task never regresses, so the check is patched on all nodes to flag version 4."""
+    monkeypatch.setattr(
+        "appliance.rounds.best_model.BestModelTracker.rollback_reason",
+        lambda _, head, __: "worse" * (head.version == 4),
+    )
     async with running(tmp_path, nodes=4, privacy=Privacy("sum")) as cluster:
         await cluster.reaches(6, within_s=30)
         assert [each.because for each in cluster.lineage if each.rolled_back_to is not None] == ["worse"]

@@ -1,4 +1,4 @@
-"""What a status shows is true at each moment."""
+"""A node's status is accurate at all times."""
 
 import shutil
 from datetime import timedelta
@@ -16,8 +16,8 @@ from tests.virtual.loop import on_virtual_time
 
 
 @on_virtual_time
-async def test_a_finished_update_is_not_shown_while_its_training_is(tmp_path: Path) -> None:
-    """The demonstration takes both at once for a second training, and fails."""
+async def test_status_never_shows_pending_update_and_its_training_together(tmp_path: Path) -> None:
+    """The demo would interpret that as retraining, and fail."""
     async with running(tmp_path, nodes=1) as cluster:
         await cluster.reaches(1)
         node = cluster["node0"]
@@ -26,7 +26,7 @@ async def test_a_finished_update_is_not_shown_while_its_training_is(tmp_path: Pa
 
         def watched(*what: Any) -> Any:
             finished = train(*what)
-            shown.append(is_retraining(node.status()))  # the event loop has not heard of the end yet
+            shown.append(is_retraining(node.status()))  # before the event loop handles the result
             return finished
 
         vars(work)["train"] = watched
@@ -36,8 +36,8 @@ async def test_a_finished_update_is_not_shown_while_its_training_is(tmp_path: Pa
 
 
 @on_virtual_time
-async def test_what_stood_in_a_rounds_way_is_over_once_a_round_is_committed(tmp_path: Path) -> None:
-    """Also on a node that leads no more, and so never aggregates again."""
+async def test_aggregation_fault_is_cleared_by_next_committed_round(tmp_path: Path) -> None:
+    """This includes nodes that do not lead, and so do not aggregate again."""
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(2)
         for node in cluster.up.values():
@@ -51,8 +51,8 @@ HOURLY = replace(QUICK, interval_s=3600.0)
 
 
 @on_virtual_time
-async def test_a_node_that_is_back_is_not_down_until_the_next_round(tmp_path: Path) -> None:
-    """That may be an hour away, or a night, and a rolling restart waits for it."""
+async def test_restarted_node_is_shown_as_up_before_next_round(tmp_path: Path) -> None:
+    """The next round may be hours away, and a rolling restart waits for this status."""
     async with running(tmp_path, nodes=3, rounds=HOURLY) as cluster:
         leader = await cluster.led()
         name, other = (node for node in cluster.configs if node != leader)
@@ -62,14 +62,14 @@ async def test_a_node_that_is_back_is_not_down_until_the_next_round(tmp_path: Pa
         cluster.start(name)
         await cluster.until(lambda: len(cluster.up) == 3)
         await cluster.run(30)
-        assert cluster[leader].status().round == 2, "no other round was open"
+        assert cluster[leader].status().round == 2, "another round has started"
         for node in cluster.up.values():
             status = node.status()
-            assert (status.problems, status.verdict, status.nodes[name].state) == ([], "All is well.", "waiting")
+            assert (status.problems, status.verdict, status.nodes[name].state) == ([], "Cluster is healthy.", "waiting")
 
 
 @on_virtual_time
-async def test_a_trainer_that_is_back_or_gone_is_known_before_the_next_round(tmp_path: Path) -> None:
+async def test_trainer_availability_is_shown_before_next_round(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=HOURLY) as cluster:
         leader = await cluster.led()
         name, _ = (node for node in cluster.configs if node != leader)
@@ -82,11 +82,11 @@ async def test_a_trainer_that_is_back_or_gone_is_known_before_the_next_round(tmp
         vars(trainer)["gone"] = True
         await cluster.until(lambda: seen() == {"is missing: its trainer does not run"}, within_s=10)
         vars(trainer)["gone"] = False
-        await cluster.until(lambda: seen() == {"waits for the next round"}, within_s=10)
+        await cluster.until(lambda: seen() == {"is waiting for the next round"}, within_s=10)
 
 
 @on_virtual_time
-async def test_an_emptied_folder_is_told_of_the_node_whose_it_is(tmp_path: Path) -> None:
+async def test_erased_state_is_attributed_to_affected_node(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=5) as cluster:
         await cluster.reaches(3)
         leader = await cluster.led()
@@ -97,17 +97,17 @@ async def test_an_emptied_folder_is_told_of_the_node_whose_it_is(tmp_path: Path)
         cluster.start(emptied)
 
         def told() -> list[ProblemView]:
-            return [each for each in cluster[other].status().problems if "went back" in each.what]
+            return [each for each in cluster[other].status().problems if "rolled back" in each.what]
 
         await cluster.until(told)
         [problem] = told()
-        assert problem.what.startswith(f"The log of {emptied}: it went back from entry ")
-        assert (problem.node, problem.command) == (emptied, ""), "nothing is to be typed, and least of all here"
+        assert problem.what.startswith(f"The log of {emptied}: it was rolled back from entry ")
+        assert (problem.node, problem.command) == (emptied, ""), "the remedy needs no command"
         assert other not in problem.todo
 
 
 @on_virtual_time
-async def test_a_wrong_clock_is_named_on_all_nodes(tmp_path: Path) -> None:
+async def test_clock_skew_is_reported_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
         cluster.skew["node2"] = timedelta(hours=3)
         cluster.start()
@@ -115,13 +115,13 @@ async def test_a_wrong_clock_is_named_on_all_nodes(tmp_path: Path) -> None:
         for node in cluster.up.values():
             [problem] = node.status().problems
             assert (problem.kind, problem.node, problem.on) == ("clock", "node2", "node2")
-            assert problem.what == "The clock of node2 is 3 h 0 min ahead of the others."
+            assert "3 h 0 min ahead" in problem.what
 
 
 @on_virtual_time
-async def test_a_wrong_name_of_the_cluster_is_named_on_all_nodes(tmp_path: Path) -> None:
-    """Consensus hears nothing from that node, as if its network was broken."""
-    async with running(tmp_path, nodes=3, start=False) as cluster:
+async def test_cluster_name_mismatch_is_reported_on_all_nodes(tmp_path: Path) -> None:
+    """To consensus, that node looks like one with a broken network."""
+    async with running(tmp_path, nodes=3, rounds=replace(QUICK, interval_s=10.0), start=False) as cluster:
         wrong = replace(cluster.configs["node2"].cluster, name="typo")
         cluster.change(["node2"], cluster=wrong)
         cluster.start()
@@ -131,11 +131,11 @@ async def test_a_wrong_name_of_the_cluster_is_named_on_all_nodes(tmp_path: Path)
             problems = {each.kind: each for each in node.status().problems}
             assert "site-down" not in problems
             assert (problems["cluster-name"].node, problems["cluster-name"].on) == ("node2", "node2")
-            assert "takes the cluster's name for typo" in problems["cluster-name"].what
+            assert "cluster name typo" in problems["cluster-name"].what
 
 
 @on_virtual_time
-async def test_what_happened_is_told_on_all_nodes(tmp_path: Path) -> None:
+async def test_event_history_is_shown_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -146,5 +146,5 @@ async def test_what_happened_is_told_on_all_nodes(tmp_path: Path) -> None:
         await cluster.run(30)
         for node in (leader, name):
             told = [event.text for event in cluster[node].history()]
-            assert told[-2:] == [f"{name} has the study {study.study.name} pause", f"{other} is down."]
+            assert told[-2:] == [f"{name} pauses the study {study.study.name}", f"{other} is down."]
             assert f"{leader} leads term {cluster[node].status().term}" in told

@@ -1,4 +1,4 @@
-"""Nodes that take long, come back late or may train at times only: rounds go on, and nothing they did is lost."""
+"""Slow, lagging and part-time nodes: rounds continue, and no training work is lost."""
 
 from pathlib import Path
 from random import Random
@@ -13,19 +13,19 @@ AT_ONCE = Delivery(window_s=0.05)
 
 
 def quick(random: Random, _: NodeName) -> float:
-    """Return how long a training takes."""
+    """Draw a short training time."""
     return random.uniform(0.05, 0.1)
 
 
 def authors(cluster: Cluster, since: int = 1) -> list[set[NodeName]]:
-    """Return whose updates are in each model of the lineage, after the initial one."""
+    """Return the contributing sites of each aggregated model, from round ``since`` on."""
     witness = cluster.witness
     made = [witness.made[model.digest] for model in cluster.lineage[since:] if model.rolled_back_to is None]
     return [{witness.authors[update] for update in each.updates} for each in made]
 
 
 @on_virtual_time
-async def test_a_node_that_comes_back_late_asks_for_the_head_alone(tmp_path: Path) -> None:
+async def test_lagging_node_fetches_only_latest_model(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, training_s=quick, delivery=AT_ONCE, compact_after=6) as cluster:
         await cluster.reaches(2)
         cluster.kill(SLOW)
@@ -35,10 +35,10 @@ async def test_a_node_that_comes_back_late_asks_for_the_head_alone(tmp_path: Pat
         back_at, came_back_at = len(cluster.lineage), cluster.loop.time()
         began = len(cluster.witness.trained)
         await cluster.until(lambda: SLOW in {name for name, _, _ in cluster.witness.trained[began:]}, within_s=5)
-        brought = [line for line in cluster.said("a snapshot brings the lineage", SLOW) if line.at > came_back_at]
-        assert len(brought) <= 2, "its own and the leader's, and not the entries one by one"
-        asked = [line for line in cluster.said("asking the leader for model", SLOW) if line.at > came_back_at]
-        assert len(asked) == 1, "the head's bytes, once, and none of the models in between"
+        brought = [line for line in cluster.said("restored a snapshot", SLOW) if line.at > came_back_at]
+        assert len(brought) <= 2, "expected at most its own snapshot and the leader's"
+        asked = [line for line in cluster.said("requesting model", SLOW) if line.at > came_back_at]
+        assert len(asked) == 1, "expected one request, for the latest model"
         assert not any(cluster.holds(SLOW, model) for model in cluster.lineage[missed_from + 1 : back_at - 1])
         taken_part_from = len(cluster.lineage)
         await cluster.advances(4)
@@ -46,25 +46,25 @@ async def test_a_node_that_comes_back_late_asks_for_the_head_alone(tmp_path: Pat
 
 
 @on_virtual_time
-async def test_an_update_that_comes_too_late_is_refused_and_its_node_goes_on(tmp_path: Path) -> None:
-    """Its training ends just before the deadline, and its update leaves around the moment that closes the round."""
+async def test_late_update_is_rejected_and_node_continues(tmp_path: Path) -> None:
+    """Training ends just before the deadline, so the update is sent at about the time that the round closes."""
 
     def training_s(random: Random, name: NodeName) -> float:
         return random.uniform(3.9, 4.0) if name == SLOW else quick(random, name)
 
     rounds, delivery = Rounds(deadline_s=4.0, interval_s=0), Delivery(window_s=0.3)
     async with running(tmp_path, nodes=3, training_s=training_s, rounds=rounds, delivery=delivery) as cluster:
-        await cluster.until(lambda: cluster.said("refused our update", SLOW), within_s=300)
+        await cluster.until(lambda: cluster.said("rejected our update", SLOW), within_s=300)
         assert cluster.said("late: round ", SLOW)
         began = len(cluster.witness.trained)
         await cluster.run(20)
         trained = {round_ for name, round_, _ in cluster.witness.trained[began:] if name == SLOW}
-        assert len(trained) >= 4, "it goes on with the next rounds"
+        assert len(trained) >= 4, "it did not train in the following rounds"
 
 
 @on_virtual_time
-async def test_a_training_longer_than_any_life_of_its_node_is_finished(tmp_path: Path) -> None:
-    """12 s of work, a death each 4 s, and every round needs all: without checkpoints no round would ever close."""
+async def test_training_completes_across_repeated_crashes_with_checkpoints(tmp_path: Path) -> None:
+    """Training takes 12 s, the node crashes every 4 s, and each round needs all sites."""
 
     def training_s(random: Random, name: NodeName) -> float:
         return 12.0 if name == SLOW else quick(random, name)
@@ -80,12 +80,12 @@ async def test_a_training_longer_than_any_life_of_its_node_is_finished(tmp_path:
             cluster.start(SLOW)
             assert cluster.loop.time() < 1300
         assert all(SLOW in names for names in authors(cluster))
-        assert len(cluster.said("goes on from its checkpoint", SLOW)) >= 6
+        assert len(cluster.said("from its checkpoint", SLOW)) >= 6
 
 
 @on_virtual_time
-async def test_a_training_longer_than_the_hours_goes_on_in_the_next_window(tmp_path: Path) -> None:
-    """100 s of work in windows of a minute, and every round needs all."""
+async def test_training_resumes_in_next_window_of_training_hours(tmp_path: Path) -> None:
+    """Training takes 100 s, each window lasts a minute, and each round needs all sites."""
 
     def training_s(random: Random, name: NodeName) -> float:
         return 100.0 if name == SLOW else quick(random, name)
@@ -97,11 +97,11 @@ async def test_a_training_longer_than_the_hours_goes_on_in_the_next_window(tmp_p
         cluster.start()
         await cluster.reaches(1, within_s=600)
         assert all(SLOW in names for names in authors(cluster))
-        assert cluster.said("goes on from its checkpoint", SLOW)
+        assert cluster.said("from its checkpoint", SLOW)
 
 
 @on_virtual_time
-async def test_rounds_do_not_wait_for_a_node_outside_its_hours(tmp_path: Path) -> None:
+async def test_rounds_do_not_wait_for_node_outside_training_hours(tmp_path: Path) -> None:
     """The deadline is ten minutes away, and trainings take seconds."""
     rounds = Rounds(interval_s=0, deadline_s=600)
     training_s = lambda random, _: random.uniform(3, 4)  # noqa: E731
@@ -116,4 +116,4 @@ async def test_rounds_do_not_wait_for_a_node_outside_its_hours(tmp_path: Path) -
         assert closed - open_ > 0.8 * open_
         assert all(SLOW in names for names in authors(cluster)[: open_ - 1])
         assert sum(SLOW in names for names in authors(cluster, open_ + 2)[: closed - open_ - 3]) == 0
-        assert SLOW in authors(cluster)[-2], "it is back when its hours are"
+        assert SLOW in authors(cluster)[-2], "it did not rejoin in its next window"

@@ -1,4 +1,4 @@
-"""Several studies in one cluster: each has its turn, its end and its own lineage, whatever happens to the others."""
+"""Several studies in one cluster: each is scheduled in turn and has its own lineage, independently of the others."""
 
 import asyncio
 import shutil
@@ -20,24 +20,24 @@ SHORT = Rounds(last=2, interval_s=0, deadline_s=60)
 
 
 def lineage(cluster: Cluster, study: StudyName) -> list[GlobalModel]:
-    """Return all that was committed of a study."""
+    """Return the committed results of a study."""
     return [model for model in cluster.lineage if model.study == study]
 
 
 def states(cluster: Cluster) -> list[dict[StudyName, str]]:
-    """Return how each node that runs sees all studies; none as long as it is not up."""
+    """Return the study states on each running node; empty for a node that is still starting."""
     nodes = [life.node for life in cluster.lives.values()]
     return [{} if node is None else {found.view.name: found.view.state for found in node.studies()} for node in nodes]
 
 
 async def ends(cluster: Cluster, *studies: StudyName) -> None:
-    """Wait until every node that runs knows that these studies have finished."""
+    """Wait until all running nodes show these studies as finished."""
     await cluster.until(lambda: all(seen.get(name) == "finished" for seen in states(cluster) for name in studies))
 
 
 @on_virtual_time
-async def test_studies_train_one_after_another(tmp_path: Path) -> None:
-    """Each ends with a judgement of its last model, and the next one trains within 5 s."""
+async def test_studies_run_sequentially(tmp_path: Path) -> None:
+    """Each ends by evaluating its last model, and the next one starts training within 5 s."""
     async with running(tmp_path, rounds=SHORT) as cluster:
         await cluster.reaches(0)
         for number, name in enumerate(("second", "third")):
@@ -56,13 +56,13 @@ async def test_studies_train_one_after_another(tmp_path: Path) -> None:
         for name in ("toy", "second", "third"):
             assert [model.is_tally for model in lineage(cluster, name)].count(True) == 1
             last = cluster["node0"].lineage(1, name)[0]
-            assert last.metrics is not None, "its last model is judged too"
+            assert last.metrics is not None, "its last model was not evaluated"
         assert not cluster.faults()
 
 
 @on_virtual_time
-async def test_two_studies_of_one_name_at_once(tmp_path: Path) -> None:
-    """One wins; at the other site, a sentence says so."""
+async def test_concurrent_starts_with_same_name_create_one_study(tmp_path: Path) -> None:
+    """The other site gets an error."""
     async with running(tmp_path) as cluster:
         await cluster.reaches(0)
         studies = toy_study("mortgages", 1), toy_study("mortgages", 2)
@@ -77,8 +77,8 @@ async def test_two_studies_of_one_name_at_once(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_what_was_refused_did_not_happen(tmp_path: Path) -> None:
-    """Two operators delete one study at once. The history names the one whose request did it."""
+async def test_concurrent_deletes_apply_once(tmp_path: Path) -> None:
+    """One request is rejected, and the history records a single deletion."""
     async with running(tmp_path) as cluster:
         await cluster.reaches(0)
         asking = [ask(cluster, name, SetStudyState("toy", "delete")) for name in ("node1", "node2")]
@@ -87,12 +87,12 @@ async def test_what_was_refused_did_not_happen(tmp_path: Path) -> None:
         await cluster.until(lambda: not any(states(cluster)))
         for life in cluster.lives.values():
             assert life.node is not None
-            told = [event.text for event in life.node.history() if event.text.endswith("has the study toy deleted")]
+            told = [event.text for event in life.node.history() if event.text.endswith("deletes the study toy")]
             assert len(told) == 1
 
 
 @on_virtual_time
-async def test_a_study_that_lacks_approvals_lets_the_next_one_train_and_causes_no_election(tmp_path: Path) -> None:
+async def test_unapproved_study_blocks_no_other_study_and_causes_no_election(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SHORT, start=False) as cluster:
         ask_first(cluster, "node2", "node3", "node4")
         cluster.start()
@@ -105,7 +105,7 @@ async def test_a_study_that_lacks_approvals_lets_the_next_one_train_and_causes_n
         term = cluster[await cluster.led()].status().term
         await cluster.run(100)
         [toy] = [found.view for found in cluster["node1"].studies() if found.view.name == "toy"]
-        assert toy.text == "waits for approvals: it has 2 of 3"
+        assert toy.text == "is waiting for approvals: it has 2 of 3"
         assert cluster[await cluster.led()].status().term == term
         await decide(cluster, "node4", "toy", approves=True)
         await ends(cluster, "toy")
@@ -113,7 +113,7 @@ async def test_a_study_that_lacks_approvals_lets_the_next_one_train_and_causes_n
 
 
 @on_virtual_time
-async def test_a_leader_aggregates_a_study_in_which_its_site_takes_no_part(tmp_path: Path) -> None:
+async def test_leader_aggregates_study_that_its_site_refused(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -124,8 +124,8 @@ async def test_a_leader_aggregates_a_study_in_which_its_site_takes_no_part(tmp_p
 
 
 @on_virtual_time
-async def test_each_site_knows_how_good_the_last_model_is_there(tmp_path: Path) -> None:
-    """Also after a restart: nobody judges that model again."""
+async def test_each_site_keeps_local_metrics_of_last_model(tmp_path: Path) -> None:
+    """They must survive a restart, because that model is not evaluated again."""
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         cluster.kill("node1")
@@ -140,7 +140,7 @@ async def test_each_site_knows_how_good_the_last_model_is_there(tmp_path: Path) 
 
 
 @on_virtual_time
-async def test_a_paused_study_goes_on_where_it_was(tmp_path: Path) -> None:
+async def test_paused_study_resumes_from_its_latest_model(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(2)
         await start(cluster, "node1", toy_study("urgent", 2))
@@ -155,7 +155,7 @@ async def test_a_paused_study_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_study_begins_with_the_best_model_of_another(tmp_path: Path) -> None:
+async def test_study_starts_from_best_model_of_another_study(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         with pytest.raises(OperatorError, match="initial: there is no study unknown that has a model"):
@@ -168,8 +168,8 @@ async def test_a_study_begins_with_the_best_model_of_another(tmp_path: Path) -> 
 
 
 @on_virtual_time
-async def test_two_studies_begin_with_one_model_and_its_own_study_is_deleted(tmp_path: Path) -> None:
-    """The site that starts them keeps the model until both are committed."""
+async def test_initial_model_stays_pinned_while_its_source_study_is_deleted(tmp_path: Path) -> None:
+    """Two studies start from the same model. The starting site keeps it until both are committed."""
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await ends(cluster, "toy")
         requests, may_ask = cluster["node1"]._dispatcher.requests, asyncio.Event()
@@ -194,7 +194,7 @@ async def test_two_studies_begin_with_one_model_and_its_own_study_is_deleted(tmp
 
 
 @on_virtual_time
-async def test_a_deleted_study_leaves_no_models(tmp_path: Path) -> None:
+async def test_deleting_study_removes_its_models(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await start_when_led(cluster, "gone")
         await ends(cluster, "toy", "gone")
@@ -207,8 +207,8 @@ async def test_a_deleted_study_leaves_no_models(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: Path) -> None:
-    """Whether that site led the cluster or not."""
+async def test_study_runs_after_its_starting_site_is_lost(tmp_path: Path) -> None:
+    """One starting site is the leader, and the other is a follower."""
     async with running(tmp_path, nodes=6, rounds=Rounds(last=8, interval_s=5, deadline_s=60)) as cluster:
         await cluster.reaches(0)
         leader = await cluster.led()
@@ -216,7 +216,7 @@ async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: 
         for seed, (name, study) in enumerate(((leader, "second"), (other, "third")), start=1):
             await start(cluster, name, msgspec.structs.replace(toy_study(study), training=Training(seed=seed)))
         firsts = {found.initial.digest for found in cluster[leader]._core.studies.by_name.values()}
-        assert len(firsts) == 3, "each study begins with a model of its own"
+        assert len(firsts) == 3, "the initial models are not distinct"
         await cluster.run(20)
         cluster.kill(leader)
         cluster.kill(other)
@@ -225,14 +225,13 @@ async def test_a_study_begins_though_the_site_that_started_it_is_lost(tmp_path: 
 
 
 async def start_when_led(cluster: Cluster, study: StudyName) -> None:
-    """Start a study beside the first one."""
+    """Start a second study once the first has its initial model."""
     await cluster.reaches(0)
     await start(cluster, "node1", toy_study(study))
 
 
 @on_virtual_time
-async def test_a_long_study_is_committed_whole_though_its_leader_dies(tmp_path: Path) -> None:
-    """It takes many entries of the log."""
+async def test_large_study_definition_is_committed_despite_leader_crash(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await cluster.reaches(0)
         leader = await cluster.led()
@@ -251,8 +250,8 @@ async def test_a_long_study_is_committed_whole_though_its_leader_dies(tmp_path: 
 
 @pytest.mark.parametrize("emptied", [False, True])
 @on_virtual_time
-async def test_a_node_that_was_down_for_long_has_all_studies_at_once(tmp_path: Path, emptied: bool) -> None:
-    """By one snapshot; also if its state folder is empty."""
+async def test_lagging_node_restores_all_studies_from_one_snapshot(tmp_path: Path, emptied: bool) -> None:
+    """This also holds if its state directory was erased."""
     async with running(tmp_path, rounds=SHORT, compact_after=6) as cluster:
         await cluster.reaches(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
@@ -269,7 +268,7 @@ async def test_a_node_that_was_down_for_long_has_all_studies_at_once(tmp_path: P
         came_at = cluster.loop.time()
         cluster.start(name)
         await cluster.until(lambda: cluster.lineage[-1].updates == len(cluster.configs))
-        asked = [line for line in cluster.said("for a snapshot of consensus", name) if line.at > came_at]
+        asked = [line for line in cluster.said("requesting a consensus snapshot", name) if line.at > came_at]
         assert len(asked) == 1
         assert {each["second"] for each in states(cluster)} == {"paused"}
         assert len({str(each) for each in states(cluster)}) == 1

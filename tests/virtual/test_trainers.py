@@ -1,4 +1,4 @@
-"""A site whose trainer is gone: everybody sees it by name, nobody waits for it, and its node leads all the same."""
+"""A site without a trainer is reported on all nodes and does not block rounds. Its node can still lead."""
 
 from pathlib import Path
 from typing import NoReturn
@@ -22,7 +22,7 @@ def _fail(_: Study) -> NoReturn:
 
 
 @on_virtual_time
-async def test_a_leader_without_a_trainer_leads_on_and_all_sites_see_why_it_is_missing(tmp_path: Path) -> None:
+async def test_leader_without_trainer_keeps_leading_and_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
         await cluster.reaches(1)
         leader = await cluster.led()
@@ -33,14 +33,14 @@ async def test_a_leader_without_a_trainer_leads_on_and_all_sites_see_why_it_is_m
         assert (cluster.lineage[-1].leader, cluster.lineage[-1].term, cluster.lineage[-1].updates) == (leader, term, 2)
         for name in cluster.configs:
             assert cluster[name].status().sites[leader].reason == "its trainer does not run"
-        assert cluster.faults() == {leader: ["trainer: no trainer asks for work"]}
+        assert cluster.faults() == {leader: ["trainer: no trainer is connected"]}
         _trainer(cluster, leader).gone = False
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
         assert not cluster.faults()
 
 
 @on_virtual_time
-async def test_the_first_model_comes_from_a_site_whose_trainer_runs(tmp_path: Path) -> None:
+async def test_initial_model_comes_from_site_with_working_trainer(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
         cluster.start()
         await cluster.until(lambda: len(cluster.up) == 3)

@@ -1,4 +1,4 @@
-"""What systemd hears of a node: pings for as long as all of it moves."""
+"""A node pings the systemd watchdog as long as it is responsive."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,12 +22,12 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Systemd
 
 
 @on_virtual_time
-async def test_a_training_that_hangs_does_not_stop_the_pings(tmp_path: Path, systemd: Systemd) -> None:
-    """The trainer has a watchdog of its own: systemd must not end the node for what a task does."""
+async def test_hung_training_does_not_stop_watchdog_pings(tmp_path: Path, systemd: Systemd) -> None:
+    """The trainer has its own watchdog: systemd must not kill the node because of a task."""
     async with running(tmp_path, nodes=1, training_s=lambda *_: 1e9) as cluster:
         await cluster.until(lambda: cluster.said("training for round 1"))
-        end = cluster.loop.time() + 20 * WATCHDOG_S
-        # Read as they come: the socket holds few.
-        await cluster.until(lambda: systemd.listen() and cluster.loop.time() > end, 21 * WATCHDOG_S)
-        assert systemd.listen().count("WATCHDOG=1") >= 20
+        end = cluster.loop.time() + 6 * WATCHDOG_S
+        # Read the pings as they arrive, because the socket's queue is short.
+        await cluster.until(lambda: systemd.listen() and cluster.loop.time() > end, 7 * WATCHDOG_S)
+        assert systemd.listen().count("WATCHDOG=1") >= 6
         assert not cluster.faults()

@@ -1,4 +1,4 @@
-"""What stands for a node's two threads and for its key maker."""
+"""Deterministic fakes of a node's two worker threads and of its key pool."""
 
 import asyncio
 import contextvars
@@ -29,16 +29,16 @@ _present: contextvars.ContextVar["_Job"] = contextvars.ContextVar("job")
 
 
 class _EndedError(BaseException):
-    """Ends a job whose node is gone; no ``except Exception`` of the product catches it."""
+    """Aborts a job whose node is gone. The product's ``except Exception`` clauses do not catch it."""
 
 
 def pass_time(seconds: float) -> None:
-    """Called within a job of a ``VirtualWorker``: the job goes on so many virtual seconds later."""
+    """Sleep in virtual time. Must be called from a job of a ``VirtualWorker``."""
     _present.get().wait(seconds)
 
 
 class _Job:
-    """A job in a real thread. Either the thread runs or the event loop does, never both, so that replays are equal."""
+    """A job in a real thread. The thread and the event loop never run at the same time, so replays are identical."""
 
     def __init__(self, work: Callable[[], None], loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -54,7 +54,7 @@ class _Job:
         threading.Thread(target=context.run, args=(self._run, work), daemon=True).start()
 
     def go_on(self) -> None:
-        """On the event loop: let the thread run until it waits or ends."""
+        """Run the thread until it sleeps or finishes. Called on the event loop."""
         self._threads_turn.release()
         self._loops_turn.acquire()
         if self._wait_s is not None:
@@ -63,7 +63,7 @@ class _Job:
             self.ended.set_result(None)
 
     def end(self) -> None:
-        """End a job that waits, at once."""
+        """Abort a sleeping job."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.ended.done():
@@ -71,7 +71,7 @@ class _Job:
             self.go_on()
 
     def wait(self, seconds: float) -> None:
-        """In the thread: give the turn to the event loop for so long."""
+        """Yield to the event loop for ``seconds`` of virtual time. Called in the thread."""
         self._wait_s = seconds
         self._loops_turn.release()
         self._threads_turn.acquire()
@@ -90,9 +90,9 @@ class _Job:
 
 
 class VirtualWorker:
-    """As ``appliance.node.executor.WorkerThread``: jobs one after another, each of them after a short while.
+    """Fake of ``appliance.node.executor.WorkerThread``: runs jobs in order, each after a short random delay.
 
-    A job that takes long calls ``pass_time``; the node can stop it meanwhile.
+    A long job calls ``virtual_sleep``, during which the node can stop it.
     """
 
     is_alive = True
@@ -166,7 +166,7 @@ class VirtualWorker:
 
 @functools.cache
 def _primes() -> list[int]:
-    """Read some large primes, which guard nothing: to find them takes longer than most tests."""
+    """Load pregenerated test primes, because generating them takes longer than most tests."""
     begin = b"-----BEGIN"
     found = Path(__file__).with_name("keys.pem").read_bytes().split(begin)[1:]
     keys = [load_pem_private_key(begin + pem, None, unsafe_skip_rsa_key_validation=True) for pem in found]
@@ -180,7 +180,7 @@ def _primes_of(key: RSAPrivateKey) -> tuple[int, int]:
 
 @functools.cache
 def _key(number: int) -> RSAPrivateKey:
-    """Return one of about a thousand keys: any two of the primes make one."""
+    """Return one of about a thousand keys, each built from a pair of the primes."""
     pairs = list(itertools.combinations(_primes(), 2))
     p, q = pairs[number * 101 % len(pairs)]
     d = pow(_EXPONENT, -1, (p - 1) * (q - 1))
@@ -190,7 +190,7 @@ def _key(number: int) -> RSAPrivateKey:
 
 
 class FixedKeyPool:
-    """Keys that are the same in each run. ``taken`` counts those of all nodes, so that no two nodes get the same."""
+    """A pool of deterministic keys. All nodes share the counter ``taken``, so that they get different keys."""
 
     available = 8
     fault = ""

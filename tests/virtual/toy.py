@@ -1,4 +1,4 @@
-"""A task that trains in a millisecond: is the sum of four numbers above zero?"""
+"""A task that trains in a millisecond: classify whether the sum of four numbers is positive."""
 
 from pathlib import Path
 from typing import Any
@@ -11,14 +11,14 @@ from appliance.common.settings import Data
 from appliance.trainer.task import Samples, Task
 
 LEAST_SAMPLES = 8
-"""Of the first site. Each other one has twice the samples of the one before."""
+"""The training samples of the first site. Each further site has twice as many as the previous one."""
 
 
 class Toy(Task):
-    """Ten numbers to learn.
+    """A linear model with ten parameters.
 
     Attributes:
-        odd: what this task does wrong: ``many-right``, ``negative-loss``, ``raises`` or ``other-shapes``.
+        odd: the fault to inject: ``many-right``, ``negative-loss``, ``raises`` or ``other-shapes``.
     """
 
     odd: object = ""
@@ -29,20 +29,21 @@ class Toy(Task):
         return nn.Linear(4, 3 if self.odd == "other-shapes" else 2)
 
     def right(self, outputs: Tensor, targets: Tensor) -> int:
-        """Count right answers; a segmentation that counts pixels finds more than there are samples."""
+        """Count correct predictions. ``many-right`` mimics a segmentation task that counts pixels, not samples."""
         if self.odd == "raises":
-            raise ZeroDivisionError("a task's own fault")
+            raise ZeroDivisionError("a bug in the task")
         return super().right(outputs, targets) + (1000 if self.odd == "many-right" else 0)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the loss; that of a Gaussian likelihood may be below 0."""
+        """Return the loss. ``negative-loss`` mimics a Gaussian likelihood, whose loss can be negative."""
         return super().loss(outputs, targets) - (100.0 if self.odd == "negative-loss" else 0.0)
 
 
 def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
-    """Make this node's part: other samples in each shard.
+    """Build a site's task. Each shard has different samples.
 
-    ``options``: ``odd``, and ``at``: in these shards alone; ``more``: so many samples more; ``classes``: as ``Task``.
+    Options: ``odd`` injects a fault, ``at`` limits it to these shards, ``more`` adds samples, and ``classes`` sets
+    ``Task.classes``.
     """
     count = LEAST_SAMPLES * 2 ** (data.shard % 10) + options.get("more", 0)
     features = torch.from_numpy(np.random.default_rng(data.shard).standard_normal((count + 20, 4)).astype(np.float32))
@@ -55,7 +56,7 @@ def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
 
 
 class WideToy(Toy):
-    """The same samples, and a network that a learning rate of 10 ruins."""
+    """The same data with a hidden layer, so that a bad learning rate can ruin the model."""
 
     name = "wide toy"
 
@@ -64,6 +65,6 @@ class WideToy(Toy):
 
 
 def make_wide(data: Data, options: dict[str, Any], cache: Path) -> Task:
-    """Make the part of a node as ``make`` does."""
+    """Build a site's ``WideToy``, with the data of ``make``."""
     toy = make(data, options, cache)
     return WideToy(toy.training, toy.held_out, shard=data.shard)

@@ -1,4 +1,4 @@
-"""What stands for a site's trainer: the product's own session, in the thread that waits for it."""
+"""A fake of a site's trainer process: it runs the product's training session in the calling worker thread."""
 
 import contextlib
 import functools
@@ -24,13 +24,13 @@ BATCHES = 2
 
 
 class VirtualTrainer:
-    """As ``appliance.site.work_queue.Desk``, with a trainer that is always there.
+    """Fake of the work queue in ``appliance.site.work_queue``, with a built-in trainer.
 
     Attributes:
-        after_batch: is called in the thread after each mini-batch; time may pass in it.
-        spare: as the desk's.
-        gone: no trainer is there any more; work waits for one.
-        batches: an epoch has so many.
+        after_batch: called in the worker thread after each mini-batch; may sleep in virtual time.
+        idle_policy: as in the real queue.
+        gone: simulates a disconnected trainer; work waits until it is back.
+        batches: the number of mini-batches per epoch.
     """
 
     def __init__(
@@ -109,11 +109,11 @@ async def virtual_trainer(
     home: Path,
     batches: int,
 ) -> AsyncIterator[VirtualTrainer]:
-    """As ``appliance.site.server.site_api``.
+    """Fake of ``appliance.site.server.serve_site_api``.
 
     Args:
-        home: the folder of the node's configuration.
-        batches: whatever the study says, an epoch has so many: between two of them time passes.
+        home: the directory of the node's configuration.
+        batches: the mini-batches per epoch, overriding the study's batch size. Virtual time passes between them.
     """
 
     def make(study: Study) -> Session:
