@@ -1,10 +1,10 @@
 #!/bin/bash
-# Runs the models one after another, and says where a result isn't the expected one. See README.md.
+# Runs the models in sequence, and reports unexpected results. See README.md.
 cd "$(dirname "$0")" || exit
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 failed=0
-row() { # what must come out, the model, the instance, its options
+row() { # arguments: expected result, model, instance, options
   local expected=$1 model=$2 instance=$3 found
   shift 3
   # shellcheck disable=SC2086
@@ -21,13 +21,13 @@ if [[ $1 == large ]]; then
   for first in abcdg abcd abc; do row holds members "-DT=2" $first; done
   exit $failed
 fi
-# The rules, whole.
+# All rules in place.
 row holds direct "-DT=2 -DL=1"
 row holds layers "-DT=3 -DL=2" live
 row holds layers "-DN=5 -DT=3 -DL=1" live
 row holds layers "-DN=6 -DT=3 -DL=1" live
 row holds layers "-DN=7 -DF=2 -DT=4 -DL=1" live
-# Each rule left out.
+# One rule removed at a time.
 for rule in no-votes no-compare no-base replaces forgets signs-late one-phase old-leader; do
   row FORK direct "-DT=2 -DL=1" $rule
 done
@@ -36,12 +36,12 @@ row "TWO LEADERS" layers "-DT=3 -DL=2" votes-twice
 row STUCK layers "-DT=3 -DL=2" live mark-moves
 row FORK members "-DT=1" abcdg unnamed
 row holds members "-DT=1"
-# Too small a quorum, and too many liars.
+# Too small a quorum, and too many Byzantine nodes.
 row FORK layers "-DN=5 -DT=2 -DL=1" majority forks
 row FORK layers "-DN=4 -DF=2 -DT=2 -DL=1" forks
 row FORK layers "-DN=3 -DT=2 -DL=1" forks
 row holds layers "-DN=5 -DF=2 -DT=3 -DL=2"
-# Not needed, while the members stay.
+# Rules that are not needed while the membership is fixed.
 row holds direct "-DT=2 -DL=1" learn no-mute
 row holds layers "-DT=3 -DL=2" forgets through
 exit $failed

@@ -1,4 +1,4 @@
-// Each node acts in its own time. For the smallest instances; see README.md.
+// Explores all interleavings of the nodes' steps. For the smallest instances; see README.md.
 #include <cstdarg>
 #include <functional>
 
@@ -9,13 +9,13 @@ struct {
 } o;
 
 enum { NOBODY, LIAR, HONEST };  // HONEST + i
-struct Node {  // what is durable: a node may crash at any time, and then follow anybody who shows votes
+struct Node {  // durable state: a node may crash at any time, and then follow any leader with an election QC
   u8 term, log, proven, mute;
-  u8 vote[T + 1], mark[T + 1];  // for whom in each term; the latest proven mark then
-  Set held, sure;               // what it signed
+  u8 vote[T + 1], mark[T + 1];  // per term: the candidate voted for, and the prepared point at that time
+  Set held, sure;               // its prepare and commit votes
 };
 struct State {
-  u8 line[T + 1];  // the log of an honest leader of that term
+  u8 line[T + 1];  // the log of a correct leader of that term
   Node n[H];
 };
 
@@ -23,12 +23,12 @@ template <class P> int count(const State& s, P p) { int c = 0; for (auto& x : s.
 bool proven(const State& s, int m) { return count(s, [&](auto& x) { return x.held.has(m); }) >= need; }
 bool committed(const State& s, int m) { return o.one_phase ? proven(s, m) : count(s, [&](auto& x) { return x.sure.has(m); }) >= need; }
 bool honest_elected(const State& s, int t, int c) { return count(s, [&](auto& x) { return x.vote[t] == HONEST + c; }) >= need; }
-bool liar_elected(const State& s, int t, int m) {  // with the votes of those that knew nothing later than m
+bool liar_elected(const State& s, int t, int m) {  // by voters with no prepared point later than m
   if (F == 0 || (m && (hist[m].term >= t || !proven(s, m)))) return false;
   return o.no_votes || count(s, [&](auto& x) { return x.vote[t] == LIAR && end_of(x.mark[t]) <= end_of(m); }) >= need;
 }
 
-State sorted(const State& s) {  // names of nodes don't matter
+State sorted(const State& s) {  // symmetry reduction over node names
   int order[H], place[H];
   Node keys[H];
   for (int i = 0; i < H; ++i) {
@@ -68,7 +68,7 @@ void expand(const State& s, const Emit& emit) {
   for (int i = 0; i < H; ++i) {
     const Node& me = s.n[i];
     const char name = 'A' + i;
-    // Elections. Terms rise freely: more than trials allow.
+    // Elections. Terms increase freely, which pre-votes would not allow.
     for (int t = std::max<int>(1, me.term); t <= T; ++t) {
       if (me.vote[t]) continue;
       if (F && !o.no_votes) {
@@ -89,10 +89,10 @@ void expand(const State& s, const Emit& emit) {
         emit(r, SAY("%c votes for %c in term %d", name, 'A' + c, t));
       }
     }
-    // Leading.
+    // Leader steps.
     bool is_leader = me.term && me.vote[me.term] == HONEST + i && honest_elected(s, me.term, i);
     if (is_leader && (!s.line[me.term] || s.line[me.term] == me.log)) {
-      int log = s.line[me.term] ? me.log : me.proven;  // it leaves out what nobody has proven
+      int log = s.line[me.term] ? me.log : me.proven;  // it truncates unprepared entries
       for (int v = 0; v < V && hist[log].len < L; ++v) {
         int next = child[log][me.term][v];
         if (!fresh(next, used)) continue;
@@ -107,7 +107,7 @@ void expand(const State& s, const Emit& emit) {
           emit(r, SAY("%c, the leader, is sure of %s", name, name_of(m).c_str()));
         }
     }
-    // Following whoever shows votes; of an earlier term too, to read along.
+    // Follow any leader with an election QC; one from an earlier term only to replicate.
     auto follow = [&](int t, int who, int base) {
       bool may_sign = (me.term <= t || o.signs_late) && !(me.mute && me.term == t);
       std::string leader = telling ? (who == LIAR ? "the liar" : std::string(1, 'A' + who - HONEST)) + ", leader of term " + std::to_string(t) : "";
@@ -123,7 +123,7 @@ void expand(const State& s, const Emit& emit) {
         if (signs) x.held.add(to);
         if (memcmp(&r, &s, sizeof s)) emit(r, SAY("%c takes %s from %s%s", name, name_of(to).c_str(), leader.c_str(), signs ? ", and signs that it holds it" : ""));
       }
-      // The code checks no proof of what is not later than what it knows to be proven.
+      // The implementation verifies a QC only if it is later than the prepared point.
       for (int m = me.log; m; m = hist[m].parent)
         if (hist[m].term == t && may_sign && !me.sure.has(m) && (proven(s, m) || (who == LIAR && end_of(m) <= end_of(me.proven)))) {
           State r = s; Node& x = r.n[i];

@@ -1,4 +1,4 @@
-// Term after term. See README.md.
+// Explores one term at a time. See README.md.
 #include <bit>
 
 #include "common.h"
@@ -8,15 +8,15 @@ struct {
 } o;
 // --- state ------------------------------------------------------------------------------------------------------------
 struct Node {
-  u8 proven;       // the latest proven mark that it knows
-  u8 line[2];      // how far it signed that it holds this term's log; the second only if a rule is broken
+  u8 proven;       // its latest prepared point
+  u8 line[2];      // its latest prepare vote in this term; the second is used only if a rule is removed
   u8 sure[2];
 };
 struct State {
-  Set proven, committed;  // what quorums have signed
-  Set bases;              // what the voters of a lying leader named
-  u8 line, base, honest;  // log of an honest leader, what its voters named, whether the leader is honest
-  u8 led;                 // somebody has led an earlier term
+  Set proven, committed;  // points with a prepare QC, and with a commit QC
+  Set bases;              // the points in a Byzantine leader's election QCs
+  u8 line, base, honest;  // a correct leader's log, the point in its election QC, and whether the leader is correct
+  u8 led;                 // an earlier term had a leader
   Node n[H];
 };
 u64 hash(const State& s) { return hash_of(&s, sizeof s); }
@@ -47,12 +47,12 @@ std::string text_of(How how) {
     default: return "";
   }
 }
-Table seen;  // of all steps, so that it can be told how a bad state came about
+Table seen;  // across all steps, to reconstruct counterexamples
 size_t total = 0;
 std::string title;
 struct Level {
   std::vector<State> states;
-  u64 tag = 0;  // tells equal states of different steps apart
+  u64 tag = 0;  // distinguishes equal states of different steps
   void add(State s, u64 from, How how = {}, bool sorts = false) {
     if (sorts) sort(s);
     uint32_t step = std::bit_cast<uint32_t>(how);
@@ -100,11 +100,11 @@ int main(int argc, char** argv) {
   };
 
   for (int t = 1; t <= T; ++t) {
-    // Two leaders in one term? Each honest node has one vote, and gives it to whom it may.
+    // Check for two leaders in one term. Each correct node has one vote, for any eligible candidate.
     if (!o.forks) for (auto& s : at.states) {
       auto voters = [&](int mark) { unsigned r = 0; for (int i = 0; i < H; ++i) if (o.no_compare || end_of(s.n[i].proven) <= mark) r |= 1u << i; return r; };
       for (int a = 0; a < H; ++a)
-        for (int b = -(F > 0); b < a; ++b) {  // -1: the liar, who can show the latest mark of all
+        for (int b = -(F > 0); b < a; ++b) {  // -1: the Byzantine node, which can present the latest prepared point
           unsigned x = voters(end_of(s.n[a].proven)), y = voters(b < 0 ? 255 : end_of(s.n[b].proven));
           if (b >= 0) x &= ~(1u << b), y &= ~(1u << a);  // a candidate votes for itself
           else y &= ~(1u << a);
@@ -115,7 +115,7 @@ int main(int argc, char** argv) {
         }
     }
     u64 stuck = 0; std::string why;
-    // Who leads. The liar takes all votes that it can get: more votes only help it.
+    // Choose the leader. The Byzantine node takes every vote it can get, since more votes only help it.
     step([&](const State& s, u64 from, Level& next) {
       next.add(s, from);
       if (F) {
@@ -129,13 +129,13 @@ int main(int argc, char** argv) {
         if (any) r.line = 255, next.add(r, from, {LIAR_LEADS, (u8)t});
       }
       for (int c = 0; c < H; ++c)
-        for (int shows = 0; shows < size; ++shows) {  // it may have seen a later proof before it stands
+        for (int shows = 0; shows < size; ++shows) {  // it may have seen a later QC before it campaigns
           if (shows != s.n[c].proven && !(s.proven.has(shows) && end_of(shows) > end_of(s.n[c].proven))) continue;
           int votes = 0; for (int i = 0; i < H; ++i) votes += i == c || o.no_compare || end_of(s.n[i].proven) <= end_of(shows);
           if (votes < need) continue;
           for (int later = 0; later < size; ++later) {  // and another one before it is elected
             if (later != shows && (!s.proven.has(later) || end_of(later) <= end_of(shows) || (o.live && !o.mark_moves))) continue;
-            for (int tail = 0; tail < size; ++tail) {  // its log may go on with anything that earlier leaders said
+            for (int tail = 0; tail < size; ++tail) {  // its log may continue with any entries of earlier leaders
               if (!leads[tail][later] || hist[tail].len == L || hist[tail].term >= t) continue;
               State r = s; r.honest = 1; r.base = shows; r.line = tail;
               while (hist[r.line].len < L) r.line = child[r.line][t][0];
@@ -147,7 +147,7 @@ int main(int argc, char** argv) {
         }
     });
     if (stuck) return report("STUCK: nobody signs for an honest leader, since its log leaves out what its voters named", stuck, why);
-    // What each node signs that it holds. Of two values that nobody has seen, one is enough.
+    // Prepare votes. Unused values are interchangeable, so one is enough.
     for (int i = 0; i < H; ++i)
       for (int again = 0; again < 2; ++again)
         step([&](const State& s, u64 from, Level& next) {
@@ -157,7 +157,7 @@ int main(int argc, char** argv) {
           Set used{};
           for (int m = 1; m < size; ++m) if (s.proven.has(m)) used.add_way_to(m);
           for (auto& x : s.n) used.add_way_to(x.line[0]), used.add_way_to(x.line[1]), used.add_way_to(x.proven);
-          if (!again && o.forgets && !o.through && s.n[i].proven) {  // it takes in a log without its proven mark, and signs nothing
+          if (!again && o.forgets && !o.through && s.n[i].proven) {  // it accepts a log without its prepared point, and signs nothing
             State r = s; r.n[i].proven = 0;
             next.add(r, from, {FORGETS, s.n[i].proven});
           }
@@ -176,7 +176,7 @@ int main(int argc, char** argv) {
             }
           }
         });
-    // Only what a quorum holds matters from here on.
+    // Only prepared points matter from here on.
     step([&](const State& s, u64 from, Level& next) {
       State r = s;
       for (auto& x : r.n)
@@ -189,7 +189,7 @@ int main(int argc, char** argv) {
       r.led |= r.line != 0; r.line = r.base = r.honest = 0;
       next.add(r, from, {}, true);
     });
-    // What each node is sure of. The code checks no proof of what is not later than what it knows to be proven.
+    // Commit votes. The implementation verifies a QC only if it is later than the prepared point.
     for (int i = 0; i < H; ++i)
       for (int which = 0; which < 2; ++which)
         step([&](const State& s, u64 from, Level& next) {
@@ -202,7 +202,7 @@ int main(int argc, char** argv) {
             next.add(r, from, {SURE, (u8)m});
           }
         });
-    // The term is over: what was committed?
+    // End of the term: determine what was committed.
     step([&](const State& s, u64 from, Level& next) {
       State r = s;
       for (int m = 1; m < size; ++m) if (o.one_phase ? s.proven.has(m) : committed(s, m, t)) r.committed.add(m);
@@ -217,7 +217,7 @@ int main(int argc, char** argv) {
             return report("FORK", hash(s) + at.tag, "committed: " + name_of(last) + " and " + name_of(m));
           if (leads[m][last]) last = m;
         }
-      // Can the honest nodes go on alone? Who knows the latest mark gets all their votes, and its log has all that is committed.
+      // Liveness without the Byzantine nodes: the node with the latest prepared point gets all correct votes, and has all committed entries.
       int best = 0;
       for (auto& x : s.n) if (end_of(x.proven) > end_of(best)) best = x.proven;
       bool same = true;

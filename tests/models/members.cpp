@@ -1,6 +1,6 @@
-// Who judges a claim while members come and go? See README.md.
-// The liar leads each term, and tells two stories; it is a member throughout. Five honest nodes a b c d g; an entry is
-// one of two values, or lets d or g come or go.
+// Explores which membership verifies a QC during membership changes. See README.md.
+// The Byzantine node is always a member, leads every term, and sends two conflicting logs. The correct nodes are a b c d g.
+// An entry is one of two values, or adds or removes d or g.
 #include <bit>
 #include <cstdio>
 #include <cstdlib>
@@ -20,14 +20,14 @@
 #define V 2
 #include "common.h"
 
-bool unnamed;  // claims don't name the voters that count them: each judge takes the latest two memberships that it knows
+bool unnamed;  // votes don't name their membership: each verifier uses the latest two that it knows
 constexpr int NODES = 5, KINDS = 4;
 const char* names[KINDS] = {"a", "b", "d", "g"};
 
-struct Line { u8 parent, term, kind, len, changes, members[3], at[3]; };  // at[k]: the mark of change k
+struct Line { u8 parent, term, kind, len, changes, members[3], at[3]; };  // at[k]: the log point of change k
 std::vector<Line> line;
-bool on[256][256];  // on[a][b]: b is on the way to a
-Set after[256];     // the other way round
+bool on[256][256];  // on[a][b]: b is a prefix of a
+Set after[256];     // the inverse relation
 int quorum(int members) { int n = std::popcount((unsigned)members) + 1; return (n + (n - 1) / 3) / 2 + 1; }
 int place(int m) { return line[m].term * 16 + line[m].len; }
 std::string text(int m) {
@@ -43,13 +43,13 @@ std::string text(int m) {
 struct State { Set proven, committed; u8 knows[NODES]; u8 pad[3]; };
 
 bool agrees(int signers, int members) { return std::popcount((unsigned)(signers & members)) + 1 >= quorum(members); }
-bool committed(const State& s, int m) {  // or something after it
+bool committed(const State& s, int m) {  // m or an extension of it
   u64 found = !m;
   for (int w = 0; w < W; ++w) found |= s.committed.w[w] & after[m].w[w];
   return found;
 }
 bool change_committed(const State& s, int m, int k) { return k <= 0 || committed(s, line[m].at[k]); }
-// Whether somebody honest takes these signatures for a quorum's.
+// Whether some correct node accepts these signatures as a quorum.
 bool judged(const State& s, int m, int signers, bool vote) {
   const Line& x = line[m];
   int j = x.changes;
@@ -62,7 +62,7 @@ bool judged(const State& s, int m, int signers, bool vote) {
     return false;
   }
   auto by = [&](int k, int known) { return k >= 0 && change_committed(s, m, known) && agrees(signers, x.members[k]); };
-  if (!unnamed) return by(j, j) || by(j - 1, j - 1);  // the last two before the mark, and committed
+  if (!unnamed) return by(j, j) || by(j - 1, j - 1);  // the last two memberships before the point, if committed
   for (int known = vote ? 0 : std::max(0, j - 1); known <= j; ++known) if (by(known, known) || by(known - 1, known)) return true;
   return false;
 }
@@ -70,7 +70,7 @@ bool may_sign(const State& s, int m) {
   return change_committed(s, m, line[m].changes - 1);
 }
 
-// All that can be signed in a term, when each node was told one story, and is sure of no more than `upto` entries.
+// Everything that can be signed in a term if each node received one log, and sends commit votes for at most `upto` entries.
 State close(const State& s, int t, const int* story, const int* upto) {
   State r = s;
   for (bool news = true; news;) {
@@ -131,7 +131,7 @@ int main(int argc, char** argv) {
     Table seen;
     std::vector<State> next;
     for (const State& s : level) {
-      std::vector<int> full;  // what the liar can tell: its voters named something on the way
+      std::vector<int> full;  // logs that the Byzantine leader can send: those that contain its election point
       for (size_t m = 1; m < line.size(); ++m) {
         if (line[m].term != t || line[m].len != L) continue;
         bool may = false;
@@ -145,7 +145,7 @@ int main(int argc, char** argv) {
       }
       for (size_t p = 0; p < full.size(); ++p)
         for (size_t q = p; q < full.size(); ++q) {
-          if (t == T && T > 1 && q != p) break;  // the last term needs one story only: what it forks was committed before
+          if (t == T && T > 1 && q != p) break;  // the last term needs only one log, since it conflicts with an earlier commit
           for (int side = 0; side < (q == p ? 1 : 1 << NODES); ++side)
             for (int choice = 0; choice < (t == T ? 1 : 1 << 2 * NODES); ++choice) {
               int story[NODES], upto[NODES];

@@ -1,10 +1,10 @@
-"""Some members do whatever their keys allow: the others must never commit different things, and must go on.
+"""Byzantine fault simulation: correct nodes must never commit conflicting entries, and must keep making progress.
 
-A liar is played by *twins*: two correct cores with one name and one key, each of which talks to a part of the cluster.
-So it votes twice, and leads one half with other entries than the other half. Beside that it forges what it likes, and
-keeps all signatures that it ever saw, to show them at another time.
+A Byzantine node is simulated by *twins*: two correct cores with the same name and key, each connected to a part of the
+cluster. It therefore votes twice, and as leader sends different entries to the two parts. It also forges messages, and
+stores every signature that it sees for later replay.
 
-Replay one history with ``python -m tests.simulation.raft.byzantine --seed N``; many with ``--seeds N [--first N]``.
+Replay one seed with ``python -m tests.simulation.raft.byzantine --seed N``; run many with ``--seeds N [--first N]``.
 """
 
 import argparse
@@ -53,13 +53,13 @@ from tests.simulation.raft.world import Faults, Process, World
 TWIN = "~twin"
 UNREADABLE = b"unreadable"
 MISSING = b"missing"
-"""In an entry that names what nobody has."""
+"""Marks an entry that refers to data which no node has."""
 SETTINGS = Consensus(heartbeat_interval_s=0.1, election_timeout_s=0.5, period_s=5.0)
 PART = 50
-"""Seeds that a process is given at a time."""
+"""Seeds per task of the process pool."""
 
 RECOVERY = 60.0
-"""Virtual seconds, twelve periods, within which the others commit something though the liars go on."""
+"""Virtual seconds (twelve leadership periods) within which the correct nodes must commit, despite ongoing attacks."""
 
 KINDS = [
     "withhold",
@@ -77,17 +77,17 @@ KINDS = [
 
 
 def is_ready(entry: Entry) -> bool:
-    """Stand for the look at whether this node has what an entry names."""
+    """Stand-in for the check that this node has the data that an entry refers to."""
     return MISSING not in entry.data
 
 
 def accepts(entry: Entry) -> bool:
-    """Stand for the check of an entry's content that the node passes to its core."""
+    """Stand-in for the ``is_well_formed`` check that a node passes to its core."""
     return UNREADABLE not in entry.data and (entry.kind != "members" or len(entry.data) > 20)
 
 
 class Court(Witness):
-    """Looks at what the honest nodes do."""
+    """Checks the invariants on the correct nodes only."""
 
     def __init__(self, disks: dict[NodeName, Disk], begins_with: Membership, liars: frozenset[NodeName]) -> None:
         super().__init__(disks, begins_with)
@@ -124,7 +124,7 @@ class Court(Witness):
             require(known == mark, f"{node} signs two histories for entry {mark.index} of term {mark.term}")
 
     def on_committed(self, node: NodeName, raft: Raft, before: Index) -> None:
-        """State machine safety among the honest; every entry is one that they accept."""
+        """Check state machine safety among the correct nodes, and that every committed entry is valid."""
         if self._lies(node):
             return
         for entry in raft.log.entries(max(before, raft.log.compacted_index) + 1, raft.log.commit):
@@ -134,7 +134,7 @@ class Court(Witness):
                 self._membership_upto.append(self.membership)
             require(self.committed[entry.index - 1] == entry, f"FORK: {node} differs at {entry.index}")
             require(accepts(entry), f"{node} commits an entry that no correct leader proposes")
-            require(is_ready(entry), f"{node} commits what nobody has")
+            require(is_ready(entry), f"{node} commits an entry whose data is missing")
 
     def on_applied(self, node: NodeName, commit: Index, applied: Sequence[Index]) -> None:
         if not self._lies(node):
@@ -143,12 +143,12 @@ class Court(Witness):
 
 @dataclass
 class Liar:
-    """What one liar knows and likes.
+    """The knowledge and strategy of one Byzantine node.
 
     Attributes:
-        signatures: all that it ever saw, of whom.
-        heard: messages of others, to be sent again.
-        sides: which honest nodes its first twin talks to; the second one talks to the rest, some to both.
+        signatures: every signature that it has seen, by vote and signer.
+        captured: other nodes' messages, for replay.
+        sides: for each peer, the twins that are connected to it: one or both.
     """
 
     name: NodeName
@@ -159,7 +159,7 @@ class Liar:
 
 
 class LyingWorld(World):
-    """A world in which the last nodes lie."""
+    """A simulator in which the last nodes are Byzantine."""
 
     def __init__(self, seed: int, size: int, liars: int) -> None:
         chance = random.Random(f"liars {seed}")
@@ -198,11 +198,11 @@ class LyingWorld(World):
         return raft
 
     def leader(self) -> NodeName | None:
-        """Return the honest leader of the latest term."""
+        """Return the correct leader with the highest term."""
         leaders = [(p.raft.term, n) for n, p in self.running.items() if p.raft.role is Role.LEADER and n in self.honest]
         return max(leaders)[1] if leaders else None
 
-    # --- the twins ----------------------------------------------------------------------------------------------------
+    # --- twins --------------------------------------------------------------------------------------------------------
 
     def _choose_sides(self, liar: Liar) -> None:
         both = self.chance.choice([0.0, 0.2, 0.6])
@@ -223,7 +223,7 @@ class LyingWorld(World):
                 and message.claim.kind in {"held", "sure"}
             ):
                 self.lies["withhold"] += 1
-                return  # so it leads, and nothing is committed
+                return  # it remains the leader, but nothing is committed
         self.witness.on_sent(source, target, message)
         self._transmit(name, target, message)
 
@@ -250,7 +250,7 @@ class LyingWorld(World):
                 process.raft.step(source, message, now)
             except RemoteError as error:
                 require(
-                    source in self.liars or target in self.liars, f"{target} refuses {message} of {source}: {error}"
+                    source in self.liars or target in self.liars, f"{target} rejects {message} from {source}: {error}"
                 )
                 self.refused += 1
 
@@ -267,11 +267,11 @@ class LyingWorld(World):
             return super().snapshot_of(source, asks)
         self.lies["false snapshots"] += 1
         found = [snapshot for name in self.honest if (snapshot := self.disks[name].snapshot) is not None]
-        # All liars tell the same.
+        # The Byzantine nodes collude: all return the same snapshot.
         newest = max(found, key=lambda snapshot: snapshot.index, default=None)
         return None if newest is None else msgspec.structs.replace(newest, state=msgspec.msgpack.encode([0]))
 
-    # --- what a liar does beside --------------------------------------------------------------------------------------
+    # --- forged messages ----------------------------------------------------------------------------------------------
 
     def _overhear(self, liar: Liar, source: NodeName, message: RaftMessage, content: bytes) -> None:
         if len(liar.heard) < 300:
@@ -305,7 +305,7 @@ class LyingWorld(World):
 
     def _lie_later(self, liar: Liar) -> None:
         def lie() -> None:
-            kind = self.chance.choice(sorted(liar.kinds))  # the first two forge nothing
+            kind = self.chance.choice(sorted(liar.kinds))  # "withhold" and "forget" forge nothing
             for target in self.chance.sample(self.honest, self.chance.randint(1, len(self.honest))):
                 for message in self._forge(liar, kind, target):
                     self.lies[kind] += 1
@@ -315,7 +315,7 @@ class LyingWorld(World):
         self.at(self.now + self.chance.expovariate(1 / 0.1), lie)
 
     def _forge(self, liar: Liar, kind: str, target: NodeName) -> list[RaftMessage]:
-        """Make something up, from what the liar can know: nearly everything."""
+        """Forge messages for one attack. The attacker may inspect nearly all of the target's state."""
         chance, process = self.chance, self.running.get(target)
         if process is None:
             return []
@@ -326,7 +326,7 @@ class LyingWorld(World):
         messages: list[RaftMessage]
         match kind:
             case "usurp" | "bad entries":
-                # With and without votes: its own, others' names under it, old ones.
+                # The QC has its own signature under every name, mixed with signatures of old votes.
                 bad = kind == "bad entries"
                 term += chance.choice([0, 0, 1] if bad else [0, 1, 1, 5])
                 claim = Vote("vote", key, chance.choice([GENESIS, mark]), term, liar.name)
@@ -374,7 +374,7 @@ class LyingWorld(World):
                 proof = chance.choice([process.raft._certified.prepared_qc, *marks[-3:]])
                 shown = GENESIS if proof is None else proof.claim.mark
                 trials = [each for each in proofs if each.claim.kind == "trial"]
-                if not trials or chance.random() < 0.3:  # without a trial, or to get one
+                if not trials or chance.random() < 0.3:  # skip the pre-vote, or request one
                     trial, risen = chance.random() < 0.5, chance.choice([None, process.raft._ballot.term_qc])
                     term += chance.choice([1, 1, 2])
                     return [RequestVote(term, trial, previous, mark.term, key, shown, proof, risen)]
@@ -384,14 +384,14 @@ class LyingWorld(World):
 
 
 def run(seed: int, size: int, liars: int) -> LyingWorld:
-    """Run one history. Raises AssertionError, with the command that replays it, if the honest are harmed."""
+    """Simulate one seed. On a violation, raise AssertionError with the command that replays it."""
     world = LyingWorld(seed, size, liars)
     try:
         _trouble(world)
         world.recovered_s = _recover(world)
     except Exception as error:
         story = "\n".join(world.trace)
-        replay = f"python -m tests.simulation.raft.byzantine --size {size} --liars {liars} --seed {seed}"
+        replay = f"python -m tests.simulation.raft.byzantine --size {size} --byzantine {liars} --seed {seed}"
         raise AssertionError(f"{error}\n{story}\nreplay: {replay}") from error
     return world
 
@@ -409,7 +409,7 @@ def _trouble(world: LyingWorld) -> None:
     for _ in range(chance.randint(10, 40)):
         world.run_until(world.now + chance.expovariate(1 / 0.5))
         for name, process in list(world.running.items()):
-            if process.raft.role is Role.LEADER:  # the twins too: each has its own story
+            if process.raft.role is Role.LEADER:  # includes twins, which propose different entries
                 for _ in range(chance.randint(0, 2)):
                     count += 1
                     lack = chance.choice([b"", MISSING]) if name.removesuffix(TWIN) in world.liars else b""
@@ -421,13 +421,13 @@ def _trouble(world: LyingWorld) -> None:
             case "restart":
                 for name in sorted(world.disks.keys() - world.running.keys() - set(world.spare)):
                     liar = world.liars.get(name.removesuffix(TWIN))
-                    if liar is not None and "forget" in liar.kinds:  # its folder was emptied
+                    if liar is not None and "forget" in liar.kinds:  # its disk is wiped
                         world.lies["forget"] += 1
                         world.disks[name] = Disk(world.disks[name].bootstrap)
                     world.start(name)
             case "cut":
                 world.cut(chance.choice(world.names), chance.choice(world.names))
-            case "split":  # a liar stays on both sides
+            case "split":  # Byzantine nodes stay connected to both partitions
                 side = {name for name in world.honest if chance.random() < 0.5}
                 for a in side:
                     for b in set(world.honest) - side:
@@ -440,7 +440,7 @@ def _trouble(world: LyingWorld) -> None:
 
 
 def _change_members(world: LyingWorld) -> None:
-    """Let a node come or go, but never so many that the liars left would be too many."""
+    """Add or remove a node, keeping the Byzantine nodes within the tolerated number."""
     leader = world.leader()
     if leader is None:
         return
@@ -455,7 +455,7 @@ def _change_members(world: LyingWorld) -> None:
 
 
 def _recover(world: LyingWorld) -> float:
-    """The network is well again, and the liars go on: return how long it takes until all honest nodes have an entry."""
+    """Heal the network while the attacks continue. Return the time until all correct nodes commit a new entry."""
     world.cuts.clear()
     world.faults = Faults()
     for name in sorted(world.disks.keys() - world.running.keys() - set(world.spare)):
@@ -470,9 +470,9 @@ def _recover(world: LyingWorld) -> float:
         if leader is not None and world.raft(leader).is_established_leader and world.now >= due:
             due = world.now + 0.2
             proposed.add(leader)
-            world.ask(leader, lambda raft, now: raft.propose(b"peace", now))
+            world.ask(leader, lambda raft, now: raft.propose(b"probe", now))
         committed: list[Entry] = world.witness.committed
-        last = next((entry.index for entry in reversed(committed) if entry.data == b"peace"), None)
+        last = next((entry.index for entry in reversed(committed) if entry.data == b"probe"), None)
         if last is None or leader is None:
             return False
         members = world.raft(leader).log.committed_membership.names
@@ -484,7 +484,7 @@ def _recover(world: LyingWorld) -> float:
 
 @dataclass
 class Account:
-    """What some histories amount to."""
+    """Statistics over several runs."""
 
     seeds: int = 0
     messages: int = 0
@@ -502,14 +502,14 @@ class Account:
         times = sorted(self.times)
         marks = ", ".join(f"{times[int(len(times) * part)]:.2f} s ({part:.0%})" for part in (0.5, 0.9, 0.99))
         return (
-            f"{self.seeds} histories, {self.messages} messages, {self.committed} committed entries ({self.members} of "
-            f"them memberships), {self.lies.total()} lies, {self.refused} of them refused aloud; committed again after "
-            f"{marks}, {times[-1]:.2f} s at most"
+            f"{self.seeds} seeds, {self.messages} messages, {self.committed} committed entries ({self.members} "
+            f"membership entries), {self.lies.total()} attacks, {self.refused} rejected messages; recovery time "
+            f"{marks}, {times[-1]:.2f} s (max)"
         )
 
 
 def run_many(seeds: range, size: int, liars: int) -> Account:
-    """Run histories one after another. Raises AssertionError at the first that is wrong."""
+    """Simulate seeds in sequence. Raise AssertionError at the first violation."""
     account = Account()
     for seed in seeds:
         world = run(seed, size, liars)
@@ -520,30 +520,30 @@ def run_many(seeds: range, size: int, liars: int) -> Account:
 
 
 def main() -> None:
-    """Replay one seed with its story, or run many."""
+    """Replay one seed and print its trace, or run many."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seed", type=int, help="replay this one, and tell its story")
-    parser.add_argument("--seeds", type=int, default=100, help="run so many (default: 100)")
-    parser.add_argument("--first", type=int, default=0, help="beginning with this one")
-    parser.add_argument("--size", type=int, default=5, help="members (default: 5)")
-    parser.add_argument("--liars", type=int, default=1, help="of them (default: 1)")
+    parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--seeds", type=int, default=100, help="number of seeds (default: 100)")
+    parser.add_argument("--first", type=int, default=0, help="first seed")
+    parser.add_argument("--size", type=int, default=5, help="number of members (default: 5)")
+    parser.add_argument("--byzantine", type=int, default=1, help="number of Byzantine members (default: 1)")
     parser.add_argument("--processes", type=int, default=1)
     options = parser.parse_args()
     if options.seed is not None:
-        print("\n".join(run(options.seed, options.size, options.liars).trace))
+        print("\n".join(run(options.seed, options.size, options.byzantine).trace))
         return
     end = options.first + options.seeds
     parts = [range(first, min(end, first + PART)) for first in range(options.first, end, PART)]
     total = Account()
     with ProcessPoolExecutor(options.processes) as pool:
         try:
-            many = itertools.repeat(options.size), itertools.repeat(options.liars)
+            many = itertools.repeat(options.size), itertools.repeat(options.byzantine)
             for account in pool.map(run_many, parts, *many):
                 total.add(account)
         except AssertionError as error:
             pool.shutdown(cancel_futures=True)
             raise SystemExit(str(error)) from None
-    print(f"all held, with {options.liars} of {options.size} members lying: {total}")
+    print(f"all invariants held with {options.byzantine} of {options.size} members Byzantine: {total}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A disk in a virtual world: what a node has made durable."""
+"""A simulated disk that holds a node's durable state."""
 
 from collections.abc import Callable, Iterator
 
@@ -13,7 +13,7 @@ from appliance.raft.snapshot import PersistedLog, Snapshot
 
 
 class Disk:
-    """What one node has made durable. ``bootstrap``: whom its operator has told it of."""
+    """One node's durable state. ``bootstrap`` is the membership in its configuration."""
 
     def __init__(self, bootstrap: Membership) -> None:
         self.bootstrap = bootstrap
@@ -24,17 +24,17 @@ class Disk:
 
     @property
     def kept(self) -> PersistedLog:
-        """What a node would start from."""
+        """The log that a restart would load."""
         return PersistedLog(self.entries, self.start, self.snapshot).reconciled()
 
     def open(self) -> PersistedLog:
-        """Put right what a crash left, durably, and return what a node starts from; as ``ConsensusLog`` does."""
+        """Durably repair the effects of a crash and return the log, as ``ConsensusLog`` does."""
         kept = self.kept
         self.start, self.entries = kept.start, list(kept.entries)
         return kept
 
     def steps(self, ready: Ready) -> Iterator[Callable[[], None]]:
-        """Return what saving a ``Ready`` does, in its order; a crash leaves any beginning of it."""
+        """Yield the writes that persist a ``Ready``, in order. A crash may leave any prefix of them."""
         state, compaction, truncate_from = ready.hard_state, ready.compaction, ready.truncate_from
         if state is not None:
             promise = msgspec.structs.replace(
@@ -58,7 +58,7 @@ class Disk:
             setattr(self, name, value)
 
     def holds(self, entry: Entry) -> bool:
-        """Say whether a committed entry would come back: in the log, or in what a snapshot amounts to."""
+        """Return whether a committed entry is durable: in the log, the snapshot or the prepared entries."""
         if self.snapshot is not None and entry.index <= self.snapshot.index:
             return True
         kept = self.kept
@@ -67,18 +67,18 @@ class Disk:
 
     @property
     def proven(self) -> EntryId:
-        """What says who may lead."""
+        """The prepared point, which the election restriction compares."""
         return GENESIS.entry_id if self.state.proof is None else self.state.proof.claim.mark.entry_id
 
     @property
     def end(self) -> EntryId:
-        """How the log ends."""
+        """The term and index of the last entry."""
         kept = self.kept
         return (kept.entries[-1].term, kept.entries[-1].index) if kept.entries else kept.start.entry_id
 
     @property
     def voters(self) -> Membership:
-        """Whose votes the node would count."""
+        """The membership whose votes the node would count."""
         roll = self.state.roll
         if roll is None:
             return self.bootstrap
@@ -86,5 +86,5 @@ class Disk:
 
     @property
     def length(self) -> Index:
-        """The last entry."""
+        """The index of the last entry."""
         return self.end[1]

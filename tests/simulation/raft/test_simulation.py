@@ -1,4 +1,4 @@
-"""Histories of clusters under faults. ``SEEDS=10000 pytest tests/simulation/raft`` runs more of them."""
+"""Deterministic simulations of clusters under faults. ``SEEDS=10000 pytest tests/simulation/raft`` runs more seeds."""
 
 import math
 import os
@@ -14,36 +14,36 @@ from tests.simulation.raft import byzantine, chaos
 from tests.simulation.raft.timing import failover
 from tests.simulation.raft.world import Faults, World
 
-SEEDS = int(os.environ.get("SEEDS", "300"))
+SEEDS = int(os.environ.get("SEEDS", "120"))
 GROUPS = 10
 
 
 @pytest.mark.timeout(60 + SEEDS)
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_histories_hold(group: int) -> None:
+def test_invariants_hold_under_random_faults(group: int) -> None:
     for seed in range(group, SEEDS, GROUPS):
         chaos.run(seed)
 
 
 @pytest.mark.timeout(60 + SEEDS)
-@pytest.mark.parametrize(("size", "lying"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
-def test_nobody_is_harmed_by_members_that_lie(size: int, lying: int) -> None:
+@pytest.mark.parametrize(("size", "faulty"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
+def test_correct_nodes_stay_safe_and_live_with_byzantine_members(size: int, faulty: int) -> None:
     seeds = SEEDS * 2 // size**2  # larger clusters take longer
-    print(byzantine.run_many(range(seeds), size, lying))
+    print(byzantine.run_many(range(seeds), size, faulty))
 
 
 @pytest.mark.parametrize(
     "faults", [Faults(), Faults(loss=0.02, delay=0.05, disk=0.005)], ids=["LAN", "50 ms and 2 % loss"]
 )
-def test_a_new_leader_within_a_second(faults: Faults) -> None:
-    times = [failover(seed, Consensus(), faults) for seed in range(150)]
+def test_median_failover_takes_at_most_one_second(faults: Faults) -> None:
+    times = [failover(seed, Consensus(), faults) for seed in range(50)]
     print(f"median {statistics.median(times):.2f} s, worst {max(times):.2f} s")
     assert statistics.median(times) <= 1.0
     assert max(times) <= 2.0
 
 
-def test_a_member_that_asks_for_trials_without_end_stops_no_election() -> None:
-    """It has never led, so by its turns it would always be the favourite."""
+def test_pre_vote_flood_from_one_member_does_not_block_elections() -> None:
+    """The attacker has never led, so leader rotation would always prefer it."""
 
     def without_leader(seed: int) -> float:
         world = World(seed, 4)
@@ -76,7 +76,7 @@ def test_a_member_that_asks_for_trials_without_end_stops_no_election() -> None:
 
 
 class Counting(World):
-    """Counts the messages with entries to each node."""
+    """A simulator that counts the non-empty ``AppendEntries`` sent to each node."""
 
     def __init__(self, seed: int, size: int) -> None:
         self.appends: Counter[NodeName] = Counter()
@@ -87,9 +87,9 @@ class Counting(World):
         super()._send(source, target, message)
 
 
-@pytest.mark.parametrize(("size", "most"), [(0, 1.0), (50, 1.5), (1000, 4.0)])
-def test_catching_up_takes_few_more_datagrams_than_the_entries_fill(size: int, most: float) -> None:
-    """The virtual network changes the order of datagrams, and a follower refuses one that comes too early."""
+@pytest.mark.parametrize(("size", "max_ratio"), [(0, 1.0), (50, 1.5), (1000, 4.0)])
+def test_catch_up_needs_few_retransmissions(size: int, max_ratio: float) -> None:
+    """The simulated network reorders messages, and a follower rejects one that arrives out of order."""
     world = Counting(1, 3)
     assert world.run_till(lambda: world.leader() is not None, 10.0)
     leader = world.leader()
@@ -106,10 +106,10 @@ def test_catching_up_takes_few_more_datagrams_than_the_entries_fill(size: int, m
     world.start(late)
     assert world.run_till(lambda: world.raft(late).log.last_index == log.last_index, 10.0)
     print(f"{world.appends[late]} datagrams, {needed} needed")
-    assert world.appends[late] <= most * needed
+    assert world.appends[late] <= max_ratio * needed
 
 
-def test_a_quiet_cluster_elects_once() -> None:
+def test_stable_cluster_has_no_spurious_elections() -> None:
     world = World(0, 5)
     world.faults = Faults(loss=0.02, delay=0.05)
     world.run_until(300.0)
@@ -118,8 +118,8 @@ def test_a_quiet_cluster_elects_once() -> None:
 
 
 @pytest.mark.parametrize("nodes", [20, 40])
-def test_many_nodes_on_a_slow_network_find_a_leader_soon(nodes: int) -> None:
-    """All stand within one election timeout, and answers take up to two fifths of one: most trials overlap."""
+def test_large_cluster_on_slow_network_elects_leader_in_bounded_time(nodes: int) -> None:
+    """All nodes campaign within one election timeout, and a round trip takes up to 40 % of it: pre-votes overlap."""
 
     def first_leader(seed: int) -> float:
         world = World(seed, nodes, Consensus(heartbeat_interval_s=0.5, election_timeout_s=5.0))

@@ -1,4 +1,4 @@
-"""How fast a killed leader is replaced, and how often one is replaced for nothing, by settings and by network.
+"""Measures failover time and the rate of spurious elections, for several settings and networks.
 
 ``python -m tests.simulation.raft.timing`` prints a Markdown table; all times are virtual.
 """
@@ -17,7 +17,7 @@ SECONDS_AN_HOUR = 3600.0
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """Delays are uniform, up to ``delay`` one way."""
+    """A network profile. One-way delays are uniformly distributed up to ``delay``."""
 
     name: str
     delay: float
@@ -42,7 +42,7 @@ CASES = [
 
 
 def failover(seed: int, settings: Consensus, faults: Faults) -> float:
-    """Return the virtual seconds from a leader's death to a new leader that may act; five nodes."""
+    """Return the virtual seconds from a leader's crash to a new established leader, with five nodes."""
     world = World(seed, 5, settings)
     world.faults = faults
 
@@ -62,7 +62,7 @@ def failover(seed: int, settings: Consensus, faults: Faults) -> float:
 
 
 def elections_for_nothing(seed: int, settings: Consensus, faults: Faults, seconds: float) -> int:
-    """Return how many terms began after the first leader's, while nothing but the network was at fault."""
+    """Return the number of terms that began after the first election, with network faults only."""
     world = World(seed, 5, settings)
     world.faults = faults
     world.most_events = math.inf
@@ -77,9 +77,9 @@ def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=1000)
-    parser.add_argument("--hours", type=float, default=1.0, help="virtual, of quiet, for elections without a cause")
+    parser.add_argument("--hours", type=float, default=1.0, help="virtual hours in which to count spurious elections")
     options = parser.parse_args()
-    print("| network (one way) | heartbeat | election timeout | new leader: median | 99 % | worst | needless an hour |")
+    print("| network (one way) | heartbeat | election timeout | failover: median | 99 % | worst | spurious per hour |")
     print("|---|---|---|---|---|---|---|")
     for settings, network in CASES:
         times = sorted(failover(seed, settings, network.faults) for seed in range(options.kills))

@@ -1,7 +1,7 @@
-"""The product's validator, for simulators of consensus alone.
+"""The production validator, adapted to simulations of consensus alone.
 
-Their data entries are arbitrary bytes and their operators sign no requests. So the validator sees all other entries,
-and a state in which each member has asked for its own removal. tests/virtual runs it with real entries.
+Their data entries are arbitrary bytes, and there are no signed requests. The validator therefore sees only non-data
+entries, and a state in which every member has requested its own removal. tests/virtual runs it with real entries.
 """
 
 from dataclasses import replace

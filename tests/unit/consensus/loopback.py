@@ -1,4 +1,4 @@
-"""A cluster of drivers on loopback, and waiting for a condition with a bound."""
+"""A cluster of consensus drivers on loopback, and a polling helper with a timeout."""
 
 import asyncio
 import random
@@ -34,7 +34,7 @@ from tests.udp_transport import PlainLanes
 from tests.unit.raft.harness import waiting_for
 
 PATIENT = Consensus(election_timeout_s=1.5)
-"""All nodes share one process. With the default, a busy machine would cause elections that no test asked for."""
+"""All nodes share one process. With the default timeout, a busy machine would cause spurious elections."""
 
 
 def free_cluster(size: int) -> Cluster:
@@ -45,14 +45,14 @@ def free_cluster(size: int) -> Cluster:
 
 
 async def until(condition: Callable[[], bool], bound: float = 20.0) -> None:
-    """Return when a condition holds; it is looked at each time the loop was given away."""
+    """Poll until a condition holds; raise TimeoutError after ``timeout_s`` seconds."""
     async with asyncio.timeout(bound):
-        while not condition():  # noqa: ASYNC110 - what is waited for tells nobody
+        while not condition():  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.005)
 
 
 class BareKeys(VirtualKeys):
-    """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signatures``."""
+    """Keys that need no certificates. Implements ``appliance.consensus.interfaces.Signer``."""
 
     needs_certificates = False
 
@@ -61,11 +61,11 @@ class BareKeys(VirtualKeys):
         return []
 
     def add_certificate(self, certificate: bytes) -> None:
-        raise AssertionError("nobody here has a certificate to show")
+        raise AssertionError("these tests use no certificates")
 
 
 def claims_to_lead(liar: NodeName, voters: Membership, sign: Callable[[bytes], bytes]) -> list[bytes]:
-    """Return all that could make a node the leader of the last term, if it were believed. Only the liar has signed."""
+    """Return messages that claim leadership of the maximum term. Only the Byzantine node has signed them."""
     claim = Vote("vote", voters.key, GENESIS, MAX_TERM, liar)
     votes = QuorumCertificate(claim, dict.fromkeys(voters.voters, sign(encode_vote(claim))))
     messages: list[RaftMessage] = [
@@ -78,7 +78,7 @@ def claims_to_lead(liar: NodeName, voters: Membership, sign: Callable[[bytes], b
 
 
 class Node:
-    """One driver, what it told, and what came of it."""
+    """A driver with a state machine that records its callbacks."""
 
     def __init__(
         self,
@@ -98,9 +98,9 @@ class Node:
         self.restored = 0
         self.shown: list[tuple[CertifiedEntries, VoterHistory]] = []
         self.refused: set[bytes] = set()
-        """No correct leader proposes these."""
+        """Payloads that ``is_well_formed`` rejects."""
         self.lacking: set[bytes] = set()
-        """What these need is not here yet."""
+        """Payloads that the validator can't verify yet."""
         self._others = {} if others is None else others
         self.lanes = PlainLanes(name, cluster.members)
         self.driver = ConsensusDriver(
@@ -108,7 +108,7 @@ class Node:
             cluster=cluster,
             settings=PATIENT,
             directory=folder / name,
-            random=random.Random(),  # consensus tells two starts of a node apart by it
+            random=random.Random(),  # unseeded, so that each start has its own incarnation ID
             clock=system_clock,
             state_machine=self,
             transport=self.lanes,
@@ -156,18 +156,18 @@ class Node:
         self.data = msgspec.msgpack.decode(state, type=list[bytes])
 
     def fetch_snapshot(self, nodes: Sequence[NodeName]) -> None:
-        """The mesh of these tests: a call; who is stopped meanwhile does not answer."""
+        """Fetch snapshots by a direct call instead of over the mesh. Stopped nodes don't respond."""
         for node in self._others.keys() & set(nodes):
             if (content := self._others[node].driver.snapshot()) is not None:
                 self.driver.install_snapshot(node, content)
 
     @property
-    def settled(self) -> bool:
+    def is_established_leader(self) -> bool:
         return self.driver.status().is_established_leader
 
 
 class Loopback:
-    """Nodes that can be started and stopped one by one; an async context manager that stops what is left."""
+    """Nodes that can be started and stopped individually. As a context manager, it stops the rest on exit."""
 
     def __init__(self, size: int, folder: Path, compact_after: int = SNAPSHOT_INTERVAL_ENTRIES) -> None:
         self.cluster = free_cluster(size)
@@ -191,7 +191,7 @@ class Loopback:
         return node
 
     async def join(self, name: NodeName, member: Member) -> Node:
-        """Start a node that is not a member yet. It knows the members, and they don't know it."""
+        """Start a node that is not a member yet. It knows the members, but they don't know it."""
         cluster = Cluster(name=self.cluster.name, members={**self.cluster.members, name: member})
         node = Node(cluster, name, self.folder, self.nodes, self.compact_after, joins=True)
         await node.start()
@@ -202,6 +202,6 @@ class Loopback:
         await self.nodes.pop(name).stop()
 
     async def leader(self) -> NodeName:
-        """Wait for a settled leader."""
-        await until(lambda: any(node.settled for node in self.nodes.values()))
-        return next(name for name, node in self.nodes.items() if node.settled)
+        """Wait for an established leader."""
+        await until(lambda: any(node.is_established_leader for node in self.nodes.values()))
+        return next(name for name, node in self.nodes.items() if node.is_established_leader)

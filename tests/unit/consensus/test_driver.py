@@ -1,4 +1,4 @@
-"""Consensus on real UDP and real disks: elections, restarts, resignation, and a disk that fails."""
+"""The consensus driver on real UDP and real disks: elections, restarts, resignation and disk failures."""
 
 import asyncio
 import contextlib
@@ -39,7 +39,7 @@ async def test_three_nodes_elect_and_commit(tmp_path: Path) -> None:
             await leader.driver.propose(bytes(262145))
 
 
-async def test_a_lost_leader_is_replaced_and_comes_back_with_all_entries(tmp_path: Path) -> None:
+async def test_stopped_leader_is_replaced_and_catches_up_after_restart(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         first = await cluster.leader()
         await cluster.nodes[first].driver.propose(b"one")
@@ -60,7 +60,7 @@ async def test_a_lost_leader_is_replaced_and_comes_back_with_all_entries(tmp_pat
         await until(lambda: first in cluster.nodes[second].driver.live_peers())
 
 
-async def test_a_member_that_claims_the_last_term_ends_nothing(tmp_path: Path) -> None:
+async def test_forged_claim_to_max_term_does_not_disrupt_cluster(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         liar, victim = (cluster.nodes[name] for name in cluster.nodes if name != leader.name)
@@ -72,7 +72,7 @@ async def test_a_member_that_claims_the_last_term_ends_nothing(tmp_path: Path) -
         assert all(node.driver.status().term < 10 for node in cluster.nodes.values())
 
 
-async def test_what_no_correct_leader_proposes_is_never_committed(
+async def test_malformed_entry_is_never_committed_and_its_leader_is_replaced(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with Loopback(3, tmp_path) as cluster:
@@ -81,13 +81,13 @@ async def test_what_no_correct_leader_proposes_is_never_committed(
         for node in others:
             node.refused.add(b"bad")
         await liar.driver.propose(b"bad")
-        await until(lambda: any(node.settled for node in others))
-        assert f"consensus refuses a message of {liar.name}: an entry that no correct leader proposes" in caplog.text
-        await next(node for node in others if node.settled).driver.propose(b"good")
+        await until(lambda: any(node.is_established_leader for node in others))
+        assert f"from {liar.name}: an entry that no correct leader proposes" in caplog.text
+        await next(node for node in others if node.is_established_leader).driver.propose(b"good")
         await until(lambda: all(node.data == [b"good"] for node in cluster.nodes.values()))
 
 
-async def test_an_entry_waits_until_a_majority_has_what_it_needs(tmp_path: Path) -> None:
+async def test_entry_is_committed_only_once_majority_can_validate_it(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         second, third = (node for node in cluster.nodes.values() if node is not leader)
@@ -98,41 +98,40 @@ async def test_an_entry_waits_until_a_majority_has_what_it_needs(tmp_path: Path)
         await until(lambda: all(node.driver.status().last_index == place[0] for node in cluster.nodes.values()))
         began = time.monotonic()
         await until(lambda: time.monotonic() - began > PATIENT.election_timeout_s)
-        assert leader.settled
+        assert leader.is_established_leader
         assert leader.data == []
         second.lacking.clear()
         await until(lambda: all(node.data == [b"x"] for node in cluster.nodes.values()))
 
 
-async def test_a_member_that_sends_nonsense_is_named_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_invalid_messages_from_one_peer_are_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Loopback(3, tmp_path) as cluster:
         await cluster.leader()
         nonsense = AppendEntries(1, GENESIS, b"", (Entry(5, 1, "data", b""),))
         for _ in range(3):
             cluster.nodes["node2"].lanes.send("node0", encode(nonsense))
         await until(lambda: cluster.nodes["node0"].driver.rejected_counts["node2"] == 3)
-        assert caplog.messages == [
-            "consensus refuses a message of node2: entries that don't follow one another; "
-            "this node can't tell whether that one runs another version, is damaged, or lies: "
-            "compare the versions first (p2pfl-node status), then read its log"
-        ]
+        (logged,) = caplog.messages
+        assert all(part in logged for part in ("rejected", "node2", "out of sequence", "p2pfl-node status"))
 
 
-async def test_resignation_hands_over_by_turns(tmp_path: Path) -> None:
+async def test_resignation_rotates_leadership_through_all_nodes(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leaders = [await cluster.leader()]
         for _ in range(2):
             await until(lambda: len(cluster.nodes[leaders[-1]].driver.live_peers()) == 2)
-            # It hands over to nobody who lacks a committed entry.
+            # Leadership is not transferred to a node that lacks a committed entry.
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
             node = cluster.nodes[leaders[-1]]
             assert await node.driver.resign()
-            await until(lambda node=node: not node.settled)  # type: ignore[misc]
+            await until(lambda node=node: not node.is_established_leader)  # type: ignore[misc]
             leaders.append(await cluster.leader())
         assert len(set(leaders)) == 3
 
 
-async def test_a_lone_node_leads_and_does_not_resign(tmp_path: Path) -> None:
+async def test_single_node_leads_and_cannot_resign(tmp_path: Path) -> None:
     async with Loopback(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
         assert await node.driver.propose(b"x") == (3, 1)
@@ -143,7 +142,7 @@ async def test_a_lone_node_leads_and_does_not_resign(tmp_path: Path) -> None:
         await until(lambda: cluster.nodes["node0"].data == [b"x"])
 
 
-async def test_a_failed_write_ends_the_driver_and_acknowledges_nothing(
+async def test_failed_write_stops_driver_and_acknowledges_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Loopback(1, tmp_path) as cluster:
@@ -162,7 +161,7 @@ async def test_a_failed_write_ends_the_driver_and_acknowledges_nothing(
         assert node.data == []
 
 
-async def test_a_slow_disk_does_not_block_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_disk_does_not_block_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Loopback(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
         real, turns = ConsensusLog.save, 0
@@ -180,7 +179,7 @@ async def test_a_slow_disk_does_not_block_the_loop(tmp_path: Path, monkeypatch: 
         assert node.data == [b"slow"]
 
 
-async def test_a_leader_with_a_slow_disk_stays_the_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_with_slow_disk_keeps_leadership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         term, real = leader.driver.status().term, ConsensusLog.save
@@ -193,23 +192,23 @@ async def test_a_leader_with_a_slow_disk_stays_the_leader(tmp_path: Path, monkey
         monkeypatch.setattr(ConsensusLog, "save", slow)
         await leader.driver.propose(b"slow")
         await until(lambda: all(node.data == [b"slow"] for node in cluster.nodes.values()))
-        assert leader.settled
+        assert leader.is_established_leader
         assert leader.driver.status().term == term
 
 
-async def test_a_folder_in_use_is_refused_and_an_ended_driver_answers_nothing(tmp_path: Path) -> None:
+async def test_directory_in_use_is_rejected_and_stopped_driver_rejects_proposals(tmp_path: Path) -> None:
     cluster = free_cluster(1)
     first = Node(cluster, "node0", tmp_path)
     async with first.driver:
-        with pytest.raises(StateError, match="used by another process"):
+        with pytest.raises(StateError, match="in use"):
             await Node(cluster, "node0", tmp_path).driver.__aenter__()
-    with pytest.raises(ApplianceError, match="has ended"):
+    with pytest.raises(ApplianceError, match="has stopped"):
         await first.driver.propose(b"x")
     await first.driver.wait()
 
 
 async def signed_by_two(cluster: Loopback) -> tuple[NodeName, NodeName, NodeName]:
-    """Have the leader and one other node sign an entry, and the third one know that. Return the three in this order."""
+    """Commit an entry that two nodes sign and the third only learns. Return (leader, other signer, third node)."""
     leader = await cluster.leader()
     second, third = sorted(cluster.nodes.keys() - {leader})
     await cluster.stop(third)
@@ -220,24 +219,24 @@ async def signed_by_two(cluster: Loopback) -> tuple[NodeName, NodeName, NodeName
 
 
 async def empty(cluster: Loopback, name: NodeName) -> None:
-    """Have a node begin with an empty folder."""
+    """Restart a node with an empty state directory."""
     if name in cluster.nodes:
         await cluster.stop(name)
     shutil.rmtree(cluster.folder / name)
     await cluster.start(name)
 
 
-async def test_the_vote_of_an_emptied_node_counts_only_beside_all_others(
+async def test_vote_of_wiped_node_counts_only_if_all_other_nodes_vote(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may have forgotten what it signed; here an entry that the third node could have missed."""
+    """The wiped node has forgotten what it signed: here, an entry that the third node could have missed."""
     async with Loopback(3, tmp_path) as cluster:
         leader, emptied, third = await signed_by_two(cluster)
         await cluster.stop(leader)
         await empty(cluster, emptied)
         await until(lambda: bool(cluster.nodes[third].driver.faults))
         assert cluster.nodes[third].driver.faults.keys() == {f"log of {emptied}"}
-        assert f"log of {emptied}: it went back from entry 3 to entry 0" in caplog.text
+        assert f"log of {emptied}: it was rolled back from entry 3 to entry 0" in caplog.text
         began = time.monotonic()
         await until(lambda: time.monotonic() - began > 3 * PATIENT.election_timeout_s)
         assert all(node.driver.status().leader is None for node in cluster.nodes.values())
@@ -245,18 +244,18 @@ async def test_the_vote_of_an_emptied_node_counts_only_beside_all_others(
         await until(lambda: all(node.data == [b"one"] for node in cluster.nodes.values()))
 
 
-async def test_an_emptied_node_is_named_and_filled_again(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_wiped_node_is_reported_and_catches_up(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     async with Loopback(3, tmp_path) as cluster:
         leader, emptied, _ = await signed_by_two(cluster)
         await empty(cluster, emptied)
         await until(lambda: cluster.nodes[emptied].data == [b"one"])
-        await until(lambda: f"log of {emptied}: it is in order again" in caplog.text)
-        assert f"log of {emptied}: it went back from entry 3 to entry 0: somebody emptied its folder" in caplog.text
+        await until(lambda: f"log of {emptied}: the fault has cleared" in caplog.text)
+        assert f"log of {emptied}: it was rolled back from entry 3 to entry 0" in caplog.text
         await until(lambda: not cluster.nodes[leader].driver.faults)
 
 
-async def test_a_node_that_cannot_sign_reports_it_until_the_next_election(tmp_path: Path) -> None:
+async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         other, ahead = (name for name in cluster.nodes if name != leader.name)

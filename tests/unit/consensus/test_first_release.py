@@ -1,4 +1,4 @@
-"""Consensus goes on from what version 0.1 has stored, which knew no signatures."""
+"""Consensus resumes from state stored by version 0.1, which had no signatures."""
 
 import shutil
 from pathlib import Path
@@ -11,14 +11,14 @@ from tests.unit.consensus.loopback import Loopback, Node, free_cluster, until
 pytestmark = pytest.mark.timeout(60)
 
 
-@pytest.mark.parametrize("ended", ["clean", "killed"])
-async def test_its_cluster_goes_on_and_can_be_guarded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ended: str
+@pytest.mark.parametrize("shutdown", ["clean", "killed"])
+async def test_cluster_from_version_0_1_resumes_and_can_enable_bft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shutdown: str
 ) -> None:
     unpack("b76272b", tmp_path / "stored")
     for name in NODES:
-        shutil.copytree(tmp_path / "stored" / ended / name / "state/consensus", tmp_path / name)
-    monkeypatch.setattr(Node, "restore", lambda _node, state: len(state))  # studies, which nobody here can read
+        shutil.copytree(tmp_path / "stored" / shutdown / name / "state/consensus", tmp_path / name)
+    monkeypatch.setattr(Node, "restore", lambda _node, state: len(state))  # the fake can't decode stored studies
     async with Loopback(len(NODES), tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         await leader.driver.propose(b"new")
@@ -27,7 +27,7 @@ async def test_its_cluster_goes_on_and_can_be_guarded(
         assert not leader.driver.status().membership.guarded
         await leader.driver.enable_bft()
         await until(lambda: all(node.driver.status().membership.guarded for node in cluster.nodes.values()))
-        # What came before is in a snapshot, since signatures cover none of it. So a new node can be sure of the rest.
+        # The unsigned entries are compacted into a snapshot, so a new node can verify the rest of the log.
         await until(lambda: leader.driver.status().first_index > 4400)
         member = free_cluster(1).members["node0"]
         joined = await cluster.join("node3", member)

@@ -1,4 +1,4 @@
-"""Members that come and go, and snapshots, on real UDP and real disks."""
+"""Membership changes and snapshots on real UDP and real disks."""
 
 import asyncio
 from pathlib import Path
@@ -20,20 +20,20 @@ pytestmark = pytest.mark.timeout(60)
 
 
 async def fill(node: Node, count: int) -> None:
-    """Have so many entries committed."""
+    """Commit ``count`` entries."""
     before = len(node.data)
     done = await asyncio.gather(*(node.driver.propose(b"%d" % number) for number in range(count)))
     assert None not in done
     await until(lambda: len(node.data) == before + count)
 
 
-async def test_a_node_joins_catches_up_by_snapshot_and_leaves(tmp_path: Path) -> None:
+async def test_node_joins_catches_up_by_snapshot_and_is_removed(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path, compact_after=50) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         await fill(leader, 200)
         assert leader.driver.status().first_index > 100
         member = free_cluster(1).members["node0"]
-        # It is configured with the others' places, they are not configured with its: consensus tells them.
+        # The new node is configured with the members' addresses. They learn its address from the log.
         joined = await cluster.join("node3", member)
         assert "node3" not in joined.driver.status().membership.names
         await leader.driver.add_member("node3", member)
@@ -41,7 +41,7 @@ async def test_a_node_joins_catches_up_by_snapshot_and_leaves(tmp_path: Path) ->
         await until(lambda: joined.data == leader.data)
         assert joined.restored >= 1
         await until(lambda: all("node3" in node.members for node in cluster.nodes.values()))
-        with pytest.raises(OperatorError, match="a member of the cluster already"):
+        with pytest.raises(OperatorError, match="node3 is already a member"):
             await leader.driver.add_member("node3", member)
         await until(lambda: leader.driver.status().commit_index == leader.driver.status().last_index)
         await leader.driver.remove_member("node3")
@@ -49,7 +49,7 @@ async def test_a_node_joins_catches_up_by_snapshot_and_leaves(tmp_path: Path) ->
         await fill(leader, 1)
 
 
-async def test_a_node_far_behind_gets_a_snapshot_and_a_restart_begins_with_it(tmp_path: Path) -> None:
+async def test_lagging_node_installs_snapshot_and_restarts_from_it(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path, compact_after=20) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         behind = next(name for name in cluster.nodes if cluster.nodes[name] is not leader)
@@ -66,7 +66,7 @@ async def test_a_node_far_behind_gets_a_snapshot_and_a_restart_begins_with_it(tm
         await until(lambda: once_more.data == leader.data)
 
 
-async def test_a_leader_without_a_majority_commits_nothing(tmp_path: Path) -> None:
+async def test_leader_without_majority_commits_nothing(tmp_path: Path) -> None:
     async with Loopback(3, tmp_path) as cluster:
         first = await cluster.leader()
         leader = cluster.nodes[first]
@@ -78,7 +78,7 @@ async def test_a_leader_without_a_majority_commits_nothing(tmp_path: Path) -> No
         assert leader.data == []
 
 
-def test_places_come_back_and_the_own_configuration_counts_more() -> None:
+def test_member_addresses_are_parsed_and_local_config_overrides_them() -> None:
     cluster = Cluster(name="c", members={"a": Member(host="::1", mesh_port=1, consensus_port=2)})
     membership = initial_membership(cluster).with_learner("b", Member(host="b.example", mesh_port=3).address)
     assert resolve_members(membership, cluster) == {
@@ -88,50 +88,50 @@ def test_places_come_back_and_the_own_configuration_counts_more() -> None:
     moved = Cluster(name="c", members={"a": Member(host="10.0.0.1")})
     assert resolve_members(membership, moved)["a"].host == "10.0.0.1"
     for bad in ("", "host", "host 1", "host x 2", "host 0 2", " 1 2", "h 1 2 3"):
-        with pytest.raises(RemoteError, match="address that is not valid"):
+        with pytest.raises(RemoteError, match="invalid member address"):
             resolve_members(initial_membership(cluster).with_learner("z", bad), cluster)
 
 
-def test_all_nodes_refuse_the_same_addresses(tmp_path: Path) -> None:
-    """Else a leader that lies could have an entry committed that some nodes never take."""
+def test_invalid_address_is_rejected_regardless_of_local_config(tmp_path: Path) -> None:
+    """Otherwise a Byzantine leader could commit an entry that some nodes never accept."""
     cluster = free_cluster(3)
     wrong = Membership({**initial_membership(cluster).voters, "node2": "nowhere"}, {}, True)
     entry = Entry(1, 1, "members", encode_membership(wrong))
-    # One that joined when there were two members was never told of the third one in its own file.
+    # A node that joined a two-member cluster does not have the third member in its config file.
     fewer = Cluster(name="test", members={name: cluster.members[name] for name in ("node0", "node1")})
     answers = [Node(each, "node0", tmp_path).driver._is_well_formed(entry) for each in (cluster, fewer)]
     assert answers == [False, False]
 
 
-async def test_two_nodes_hand_over_and_either_can_be_left_alone(tmp_path: Path) -> None:
+async def test_two_node_cluster_transfers_leadership_shrinks_to_one_and_regrows(tmp_path: Path) -> None:
     async with Loopback(2, tmp_path) as cluster:
         first = cluster.nodes[await cluster.leader()]
         second = next(node for node in cluster.nodes.values() if node is not first)
         assert await first.driver.resign()
-        await until(lambda: second.settled)
-        # The leader leaves: whoever stays alone leads, and has nobody to resign to.
+        await until(lambda: second.is_established_leader)
+        # The leader removes itself. The remaining node leads, and has no transferee to resign to.
         await second.driver.remove_member(second.name)
-        await until(lambda: first.settled and second.name not in first.driver.status().membership.names)
+        await until(lambda: first.is_established_leader and second.name not in first.driver.status().membership.names)
         await until(lambda: second.driver.status().membership.names == {first.name})
-        assert not second.settled
+        assert not second.is_established_leader
         assert not await first.driver.resign()
         await fill(first, 3)
-        with pytest.raises(OperatorError, match="the last node that votes"):
+        with pytest.raises(OperatorError, match="last voter"):
             await first.driver.remove_member(first.name)
-        # And comes back, as it is, with its log.
+        # The removed node rejoins with its existing log.
         await first.driver.add_member(second.name, cluster.cluster.members[second.name])
         await until(lambda: set(second.driver.status().membership.voters) == {first.name, second.name})
         await until(lambda: second.data == first.data)
 
 
-async def test_a_removed_node_learns_of_it_though_the_news_was_lost(
+async def test_removed_node_learns_of_removal_despite_message_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Loopback(3, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         removed = next(node for node in cluster.nodes.values() if node is not leader)
         await fill(leader, 1)
-        await until(lambda: all(node.data == leader.data for node in cluster.nodes.values()))  # so it has heard all
+        await until(lambda: all(node.data == leader.data for node in cluster.nodes.values()))  # all are caught up
         send = PlainLanes.send
         monkeypatch.setattr(
             PlainLanes, "send", lambda self, peer, content: None if peer == removed.name else send(self, peer, content)
@@ -143,7 +143,7 @@ async def test_a_removed_node_learns_of_it_though_the_news_was_lost(
         await until(lambda: removed.name not in removed.members)
 
 
-def test_a_node_that_left_is_heard_for_a_while() -> None:
+def test_address_of_removed_peer_is_kept_for_grace_period() -> None:
     a, b = Member(host="a"), Member(host="b")
     partners, now = PeerAddresses(), Monotonic(0.0)
     partners.set_members({"a": a, "b": b}, now)
@@ -153,14 +153,14 @@ def test_a_node_that_left_is_heard_for_a_while() -> None:
     later = Monotonic(REMOVAL_GRACE_S)
     assert (partners.expire(later), partners.addresses, partners.expire(later)) == (True, {"a": a}, False)
     partners.set_members({"a": a, "b": a}, later)
-    assert partners.addresses == {"a": a, "b": a}, "it came back, elsewhere"
+    assert partners.addresses == {"a": a, "b": a}, "b rejoined at another address"
 
 
-async def test_a_follower_that_is_removed_from_two_learns_of_it(tmp_path: Path) -> None:
+async def test_follower_removed_from_two_node_cluster_learns_of_removal(tmp_path: Path) -> None:
     async with Loopback(2, tmp_path) as cluster:
         leader = cluster.nodes[await cluster.leader()]
         other = next(node for node in cluster.nodes.values() if node is not leader)
-        await fill(leader, 1)  # so the first members are committed, which a leader writes down
+        await fill(leader, 1)  # also commits the initial membership, which the first leader appends
         await leader.driver.remove_member(other.name)
         await until(lambda: leader.members == {leader.name})
         await until(lambda: other.driver.status().membership.names == {leader.name})

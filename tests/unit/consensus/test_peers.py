@@ -1,4 +1,4 @@
-"""Which peers count as up."""
+"""Peer liveness tracking."""
 
 from appliance.common.ids import Monotonic
 from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S, Liveness
@@ -6,16 +6,16 @@ from appliance.consensus.peers import LIVENESS_INTERVALS, PING_INTERVAL_RANGE_S,
 T0 = Monotonic(100.0)
 
 
-def test_a_peer_is_doubted_if_it_was_silent_until_it_speaks_again() -> None:
+def test_suspected_silent_peer_counts_as_down_until_its_next_message() -> None:
     liveness = Liveness(["node1", "node2"], T0)
     for peer in ("node1", "node2"):
         liveness.on_received(peer, T0)
     now = Monotonic(T0 + 0.2)
     liveness.suspect("node1", 0.25, now)
-    assert liveness.live_peers(now) == {"node1", "node2"}, "it may only be late"
+    assert liveness.live_peers(now) == {"node1", "node2"}, "its message may only be delayed"
     for _ in range(2):
         liveness.suspect("node1", 0.0, now)
-        liveness.suspect("a stranger", 0.0, now)
+        liveness.suspect("unknown", 0.0, now)
         assert liveness.live_peers(now) == {"node2"}
     liveness.on_received("node1", now)
     assert liveness.live_peers(now) == {"node1", "node2"}

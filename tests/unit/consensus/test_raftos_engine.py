@@ -1,4 +1,4 @@
-"""The engine raftos without upstream: how it reads what lies in its log."""
+"""How the raftos engine decodes its log entries, tested without the raftos package."""
 
 import base64
 from collections import Counter
@@ -16,7 +16,7 @@ class _Log(dict[int, dict[str, int]]):
 
 
 @pytest.mark.parametrize("written", ["leads", "no-op"])
-def test_the_first_entry_of_a_term_is_no_data(written: str) -> None:
+def test_first_entry_of_term_is_not_applied_as_data(written: str) -> None:
     """Version 0.1 called it ``no-op``."""
     applied: list[Entry] = []
     engine: Any = RaftosEngine.__new__(RaftosEngine)

@@ -1,4 +1,4 @@
-"""A ``Ready`` is carried out in its order, on real disks: durable, then sent, then told and applied, then answered."""
+"""The driver executes a ``Ready`` in order, on real disks: persist, send, report roles and apply, then respond."""
 
 import asyncio
 import time
@@ -28,11 +28,11 @@ from tests.unit.consensus.loopback import Loopback, Node, until
 pytestmark = pytest.mark.timeout(60)
 
 SLOW_S = 0.02
-"""A write takes at least that, so that what does not wait for it is caught."""
+"""Minimum duration of a write, to expose anything that does not wait for it."""
 
 
 class Watched:
-    """What one node has made durable, and what it did too early."""
+    """Records what a node has persisted, and anything that it sent or applied too early."""
 
     def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         self.node = node
@@ -88,7 +88,7 @@ class Watched:
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
         if entries[-1].index > self.index:
-            self.too_early.append(f"{self.node.name} applies {entries[-1].index}, and {self.index} is durable")
+            self.too_early.append(f"{self.node.name} applies {entries[-1].index}, but only {self.index} is durable")
         for entry in entries:
             leads = self.node.roles[-1:] == [(Role.LEADER, entry.term, self.node.name)]
             if entry.kind == "leads" and entry.data == self.node.name.encode() and not leads:
@@ -100,21 +100,21 @@ class Watched:
 async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Loopback(3, tmp_path) as cluster:
         watched = [Watched(node, monkeypatch) for node in cluster.nodes.values()]
-        for _ in range(2):  # each node that has led must rest before it leads again
+        for _ in range(2):  # a former leader is in cooldown before it can lead again
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
             await leader.driver.transfer_leadership()
-            await until(lambda leader=leader: not leader.settled)  # type: ignore[misc]
+            await until(lambda leader=leader: not leader.is_established_leader)  # type: ignore[misc]
         await until(lambda: min(one.applied for one in watched) > 20)
         assert [each for one in watched for each in one.too_early] == []
         assert min(one.sent for one in watched) > 0
 
 
-async def test_a_lone_leader_is_told_so_before_its_first_entry_comes(
+async def test_single_node_reports_leadership_before_applying_first_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its whole election is one ``Ready``."""
+    """The whole election is in one ``Ready``."""
     async with Loopback(1, tmp_path) as cluster:
         (node,) = cluster.nodes.values()
         watched = Watched(node, monkeypatch)
@@ -123,9 +123,7 @@ async def test_a_lone_leader_is_told_so_before_its_first_entry_comes(
         assert watched.too_early == []
 
 
-async def test_an_answer_comes_when_what_it_tells_of_is_durable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_propose_returns_only_after_entry_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Loopback(1, tmp_path) as cluster:
         node = cluster.nodes[await cluster.leader()]
         watched = Watched(node, monkeypatch)
@@ -134,7 +132,7 @@ async def test_an_answer_comes_when_what_it_tells_of_is_durable(
             assert watched.index == index
 
 
-async def test_a_restart_applies_what_follows_the_snapshot_after_it(tmp_path: Path) -> None:
+async def test_restart_restores_snapshot_then_applies_later_entries(tmp_path: Path) -> None:
     async with Loopback(1, tmp_path, compact_after=8) as cluster:
         node = cluster.nodes[await cluster.leader()]
         for number in range(13):

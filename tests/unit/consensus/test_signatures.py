@@ -1,4 +1,4 @@
-"""Signatures of real certificates: who may have signed what, and what a node remembers of that."""
+"""Consensus signatures with real certificates: verification, renewal, and the certificate store."""
 
 import errno
 import os
@@ -17,13 +17,13 @@ from tests.unit.consensus.loopback import Node, free_cluster, until
 from tests.unit.pki.identities import write_identity
 
 LONG_AGO = datetime.now(UTC) - timedelta(days=900)
-"""A certificate of that day is expired."""
+"""A certificate issued on this date has expired."""
 AUTHORITY = Authority.create("c", now=LONG_AGO)
-CONTENT = b"a claim"
+CONTENT = b"a vote"
 
 
 class Site:
-    """A node that has a certificate, and may get another one."""
+    """A node with a renewable certificate."""
 
     def __init__(self, folder: Path, name: NodeName, cluster: str = "c", authority: Authority = AUTHORITY) -> None:
         self._folder = folder
@@ -35,16 +35,16 @@ class Site:
         self.start(cluster)
 
     def renew(self, now: datetime | None = None) -> None:
-        """Get a new key and its certificate."""
+        """Issue a new key and certificate."""
         files = write_identity(self._folder, self._authority, self._name, now=now)
         self.identity = NodeIdentity.load(files, self._name, now=now)
 
     def start(self, cluster: str = "c") -> None:
-        """Read the file again."""
+        """Create the signer, which loads the certificate store."""
         self.certificates = ConsensusSigner(lambda: self.identity, lambda: self.trust, cluster, self.file)
 
     def shows(self, other: "Site") -> None:
-        """Show another node all certificates that this one knows."""
+        """Give another node all certificates that this node knows."""
         for each in self.certificates.certificates:
             other.certificates.add_certificate(each)
 
@@ -59,36 +59,36 @@ def b(tmp_path: Path) -> Site:
     return Site(tmp_path, "b")
 
 
-def test_a_signature_counts_once_its_certificate_is_known(a: Site, b: Site) -> None:
+def test_signature_verifies_once_its_certificate_is_known(a: Site, b: Site) -> None:
     signature = a.certificates.sign(CONTENT)
     assert a.certificates.verify("a", CONTENT, signature)
     assert not b.certificates.verify("a", CONTENT, signature)
     a.shows(b)
     assert b.certificates.verify("a", CONTENT, signature)
-    assert not b.certificates.verify("b", CONTENT, signature), "another node's"
-    assert not b.certificates.verify("a", b"another claim", signature)
+    assert not b.certificates.verify("b", CONTENT, signature), "the signature is another node's"
+    assert not b.certificates.verify("a", b"another vote", signature)
     assert not b.certificates.verify("a", CONTENT, b"")
 
 
-def test_a_signature_counts_in_its_cluster_and_for_consensus_only(tmp_path: Path, a: Site) -> None:
+def test_signature_is_bound_to_cluster_and_to_consensus_domain(tmp_path: Path, a: Site) -> None:
     elsewhere = Site(tmp_path, "b", cluster="d")
     a.shows(elsewhere)
     assert not elsewhere.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
-    assert not a.certificates.verify("a", CONTENT, a.identity.sign(CONTENT)), "as a statement of a round"
+    assert not a.certificates.verify("a", CONTENT, a.identity.sign(CONTENT)), "signed outside the consensus domain"
 
 
-def test_a_certificate_of_another_authority_is_refused(tmp_path: Path, b: Site) -> None:
+def test_certificate_from_another_ca_is_rejected(tmp_path: Path, b: Site) -> None:
     stranger = Site(tmp_path, "a", authority=Authority.create("c"))
-    with pytest.raises(RemoteError, match="that this cluster's authority did not issue to a node"):
+    with pytest.raises(RemoteError, match="CA did not issue"):
         stranger.shows(b)
     assert not b.certificates.verify("a", CONTENT, stranger.certificates.sign(CONTENT))
-    with pytest.raises(RemoteError, match="can't be read"):
+    with pytest.raises(RemoteError, match="malformed certificate"):
         b.certificates.add_certificate(b"\x30nonsense")
     b.start()
     assert b.certificates.certificates == [b.identity.certificate_der]
 
 
-def test_earlier_signatures_of_a_renewed_node_count(a: Site, b: Site) -> None:
+def test_old_signatures_still_verify_after_certificate_renewal(a: Site, b: Site) -> None:
     before = a.certificates.sign(CONTENT)
     a.shows(b)
     a.renew()
@@ -99,7 +99,7 @@ def test_earlier_signatures_of_a_renewed_node_count(a: Site, b: Site) -> None:
         assert all(each.certificates.verify("a", CONTENT, signature) for signature in (before, after))
 
 
-def test_of_a_node_that_is_renewed_again_and_again_the_newest_certificates_stay(a: Site, b: Site) -> None:
+def test_only_newest_certificates_of_each_node_are_kept(a: Site, b: Site) -> None:
     signatures = []
     for day in range(_MAX_CERTIFICATES_PER_NODE + 2):
         a.renew(datetime.now(UTC) - timedelta(days=30 - day))
@@ -109,41 +109,41 @@ def test_of_a_node_that_is_renewed_again_and_again_the_newest_certificates_stay(
     assert counts == [False] * 2 + [True] * _MAX_CERTIFICATES_PER_NODE
 
 
-def test_expired_and_revoked_certificates_count_on_all_nodes_alike(a: Site, b: Site) -> None:
+def test_signature_verification_ignores_expiry_and_revocation(a: Site, b: Site) -> None:
     a.renew(LONG_AGO)
     b.trust = TrustStore(b.trust.authorities, (revoke(AUTHORITY, [a.identity.serial]),))
     a.shows(b)
     assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
 
 
-def test_what_was_learnt_comes_back_from_the_file(a: Site, b: Site) -> None:
+def test_known_certificates_survive_restart(a: Site, b: Site) -> None:
     a.shows(b)
     known = b.certificates.certificates
     b.start()
     assert b.certificates.certificates == known
     assert b.certificates.verify("a", CONTENT, a.certificates.sign(CONTENT))
-    # It can show others what it has learnt.
+    # The node can pass on the certificates that it has stored.
     a.file.unlink()
     a.start()
     b.shows(a)
     assert a.certificates.verify("b", CONTENT, b.certificates.sign(CONTENT))
 
 
-def test_a_damaged_file_is_one_sentence(a: Site, b: Site) -> None:
+def test_corrupt_or_unreadable_certificate_store_raises_state_error(a: Site, b: Site) -> None:
     a.shows(b)
     whole = b.file.read_bytes()
     for damaged in (whole[:300], whole[:100] + b"\0" + whole[101:]):
         b.file.write_bytes(damaged)
         with pytest.raises(StateError) as refused:
             b.start()
-        assert str(refused.value) == f"{b.file} is damaged; remove it: the other nodes show their certificates again"
+        assert str(refused.value).startswith(f"{b.file} is corrupt; remove it")
     b.file.unlink()
     b.file.mkdir()
     with pytest.raises(StateError, match=r"b.certificates can't be read \(Is a directory\)"):
         b.start()
 
 
-async def test_nodes_agree_once_they_have_shown_their_certificates(tmp_path: Path) -> None:
+async def test_nodes_commit_after_exchanging_certificates(tmp_path: Path) -> None:
     cluster = free_cluster(2)
     sites = [Site(tmp_path, name) for name in cluster.members]
     nodes = [
@@ -156,12 +156,12 @@ async def test_nodes_agree_once_they_have_shown_their_certificates(tmp_path: Pat
         await until(lambda: all(node.members for node in nodes))
         for node in nodes:
             node.driver.announce_certificate()
-        await until(lambda: any(node.settled for node in nodes))
+        await until(lambda: any(node.is_established_leader for node in nodes))
         for site in sites:
             site.renew()
         for node in nodes:
             node.driver.announce_certificate()
-        leader = next(node for node in nodes if node.settled)
+        leader = next(node for node in nodes if node.is_established_leader)
         await leader.driver.propose(b"x")
         await until(lambda: all(node.data == [b"x"] for node in nodes))
     finally:
@@ -169,7 +169,7 @@ async def test_nodes_agree_once_they_have_shown_their_certificates(tmp_path: Pat
             await node.stop()
 
 
-async def test_a_lane_outlives_a_certificate_that_a_full_disk_has_no_room_for(
+async def test_transport_survives_full_disk_while_storing_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = free_cluster(2)

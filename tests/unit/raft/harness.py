@@ -1,4 +1,4 @@
-"""A few cores on one table: no delay; the test decides who ticks, which links are cut, and who starts again."""
+"""A synchronous test harness for Raft cores. Messages have no delay; the test controls ticks, links and restarts."""
 
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -43,7 +43,7 @@ def entries(*terms: Term) -> list[Entry]:
 
 
 def members(size: int, *, guarded: bool = False) -> Membership:
-    """Return the voters a, b, c, ... By default a majority of them is enough, as in the papers."""
+    """Return the voters a, b, c, ... By default the quorum is a simple majority, as in the Raft paper."""
     return membership.make_membership("abcdefg"[:size], bft_mode=guarded)
 
 
@@ -62,18 +62,18 @@ def core(name: NodeName, size: int, log: Sequence[Entry] = (), state: HardState 
 
 
 def election_due(raft: Raft) -> Monotonic:
-    """Return when a core stands (again); its next deadline may be to ask once more who has not answered."""
+    """Return a core's election deadline. ``next_deadline`` may be earlier, for retransmitting vote requests."""
     return raft._roles._election_timer.due
 
 
 def asked(raft: Raft) -> RequestVote:
-    """Return what a candidate asks the voters for now."""
+    """Return a candidate's current vote request."""
     assert raft._roles.campaign is not None
     return raft._roles.campaign.request
 
 
 def grant(raft: Raft, *voters: NodeName) -> None:
-    """Have voters grant a core what it asks for."""
+    """Have voters grant a candidate's current request."""
     for voter in voters:
         if raft.role is Role.CANDIDATE:
             request = asked(raft)
@@ -82,7 +82,7 @@ def grant(raft: Raft, *voters: NodeName) -> None:
 
 
 def candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
-    """Return core a, which has just won its trial, and stands."""
+    """Return core a as a candidate that has just won its pre-vote."""
     raft = core("a", size, log, state)
     before = raft.term
     raft.tick(raft.next_deadline)
@@ -92,7 +92,7 @@ def candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = No
 
 
 def leading(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
-    """Return core a, which has just won; what it said so far is gone, so no follower has its first entries."""
+    """Return core a as a newly elected leader. Its output is discarded, so no follower has its first entries."""
     raft = candidate(size, log, state)
     grant(raft, *"bcdefg"[: raft.voters.quorum - 1])
     assert raft.role is Role.LEADER
@@ -101,7 +101,7 @@ def leading(size: int, log: Sequence[Entry] = (), state: HardState | None = None
 
 
 def in_state(state: str) -> Raft:
-    """Return core a of three as a follower, pre-candidate, candidate or leader; what it said so far is gone."""
+    """Return core a of three as a follower, pre-candidate, candidate or leader, with its output discarded."""
     if state == "leader":
         return leading(3)
     raft = candidate(3) if state == "candidate" else core("a", 3)
@@ -112,7 +112,7 @@ def in_state(state: str) -> Raft:
 
 
 def signed(claim: Vote, *names: NodeName) -> QuorumCertificate:
-    """Return a claim with the signatures of some nodes."""
+    """Return a certificate for a vote, signed by the given nodes."""
     return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in names})
 
 
@@ -125,9 +125,9 @@ def request(
     end: EntryId = NULL_ENTRY_ID,
     proven: QuorumCertificate | None = None,
 ) -> RequestVote:
-    """Return what a candidate asks a core: all let it stand in this term; in a trial, in the one before.
+    """Return a vote request with a pre-vote QC from all voters: for this term or, in a pre-vote, the previous one.
 
-    ``end`` is that of its log; ``proven`` shows its latest proven mark.
+    ``last_entry`` is the end of the candidate's log, and ``prepared_qc`` certifies its prepared point.
     """
     key, mark = raft.voters.key, GENESIS if proven is None else proven.claim.mark
     risen = signed(Vote("trial", key, mark, term - trial, sender), *raft.voters.voters) if term > trial else None
@@ -135,20 +135,20 @@ def request(
 
 
 def follow(raft: Raft, leader: NodeName, term: Term, now: Monotonic = T0) -> None:
-    """Show a core that all its voters have elected a leader."""
+    """Make a core follow a leader, by delivering an election QC signed by all voters."""
     raft.step(leader, signed(Vote("vote", raft.voters.key, GENESIS, term, leader), *raft.voters.voters), now)
     assert (raft.leader, raft.term) == (leader, term)
 
 
 def appended(raft: Raft, *new: Entry, after: Index = 0) -> AppendEntries:
-    """Return what the leader that a core follows sends it, after an entry that both have."""
+    """Return an ``AppendEntries`` from a core's leader, with new entries after an index that both logs share."""
     mark = raft.log.point_at(after)
     assert mark is not None
     return AppendEntries(raft.term, mark, raft.voters.key, new, after + len(new))
 
 
 def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
-    """Have followers acknowledge a leader's log, all of it or up to an index, and sign for it."""
+    """Have followers acknowledge a leader's log, entirely or up to an index, and send prepare and commit votes."""
     held = raft.log.last_index if upto is None else upto
     for name in followers:
         raft.step(name, AppendEntriesReply(raft.term, True, held, 0), T0)
@@ -165,7 +165,7 @@ def accept(raft: Raft, *followers: NodeName, upto: Index | None = None) -> None:
 
 
 def led(size: int) -> "Bench":
-    """Return a cluster that a leads, settled, as all know."""
+    """Return a cluster in which a is the established leader, known to all nodes."""
     bench = Bench(size)
     bench.stand("a")
     bench.pass_time(2 * HEARTBEAT)
@@ -174,18 +174,18 @@ def led(size: int) -> "Bench":
 
 
 class Bench:
-    """A cluster named a, b, c, ... whose messages arrive at once, in order.
+    """A cluster of nodes a, b, c, ... whose messages arrive immediately and in order.
 
     Args:
-        logs: what nodes hold already, in the term of its last entry.
-        states: their term and vote, where they are others.
-        guarded: the cluster bears members that lie.
+        logs: initial logs. A node starts in the term of its last entry.
+        states: initial terms and votes, overriding that default.
+        bft_mode: whether the cluster tolerates Byzantine nodes.
 
     Attributes:
-        down: hear nothing, and are heard by nobody.
-        cuts: links that carry nothing, in either direction.
-        lost: says which messages are lost besides.
-        refused: why messages were refused; None, as at first, if none may be.
+        down: nodes that neither send nor receive.
+        cuts: links that are cut in both directions.
+        should_drop: selects further messages to drop.
+        rejected: the reasons for rejected messages. While it is None, the default, a rejection raises.
     """
 
     def __init__(
@@ -214,9 +214,9 @@ class Bench:
             self.start(name)
 
     def start(self, name: NodeName) -> Raft:
-        """Start a node from its disk; one that runs ends as if it were killed."""
+        """Start a node from its disk. A running node is killed first."""
         disk = self.disks[name]
-        seed = name if name not in self.nodes else f"{name} again at {self.now}"  # each start has a name of its own
+        seed = name if name not in self.nodes else f"{name} again at {self.now}"  # gives a new incarnation ID
         raft = self.nodes[name] = Raft(
             node=name,
             bootstrap=disk.bootstrap,
@@ -232,12 +232,12 @@ class Bench:
         return raft
 
     def join(self, name: NodeName) -> None:
-        """Start a node that belongs to no cluster yet; its operator has told it who the members are."""
+        """Start a node that is not a member yet, configured with the current members."""
         self.disks[name] = Disk(membership.make_membership(self.nodes.keys() - {name}, bft_mode=False))
         self.start(name)
 
     def sign_life(self) -> None:
-        """Let every node tell the others that it lives."""
+        """Have every node ping all others."""
         for name, raft in self.nodes.items():
             for other in self.nodes.keys() - {name}:
                 if self._arrives(name, other):
@@ -254,11 +254,11 @@ class Bench:
         self.cuts |= {frozenset({name, other}) for other in others}
 
     def leaders(self) -> set[NodeName]:
-        """Return all that hold themselves to lead."""
+        """Return all nodes that consider themselves leader."""
         return {name for name, raft in self.nodes.items() if raft.role is Role.LEADER}
 
     def settle(self) -> None:
-        """Deliver until nobody has more to say."""
+        """Deliver messages until none is left."""
         busy = True
         while busy:
             busy = False
@@ -292,23 +292,23 @@ class Bench:
         return not {sender, to} & self.down and frozenset({sender, to}) not in self.cuts
 
     def stand(self, name: NodeName) -> None:
-        """Let a node's election timeout pass; the others' clocks stand at the same time, but they are not asked."""
+        """Advance the clock to a node's election deadline, and tick only that node."""
         self.now = Monotonic(max(self.now, election_due(self.nodes[name])))
         self.nodes[name].tick(self.now)
         self.settle()
 
     def propose(self, name: NodeName, *data: bytes) -> None:
-        """Have a leader take proposals, one after another."""
+        """Submit proposals to a leader, one at a time."""
         for each in data:
             assert self.nodes[name].propose(each, self.now) is not None
             self.settle()
 
     def data(self, name: NodeName) -> list[bytes]:
-        """Return what a node has applied since its start, but for what consensus itself wrote."""
+        """Return the payloads of the data entries that a node has applied since its start."""
         return [entry.data for entry in self.applied[name] if entry.kind == "data"]
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass for all that are up."""
+        """Advance the clock, ticking all nodes that are up."""
         self.settle()
         end = self.now + seconds
         while True:

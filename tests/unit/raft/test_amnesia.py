@@ -1,4 +1,4 @@
-"""Disks that go back: a node's folder is emptied, or replaced by an old copy (docs/internals/consensus.md)."""
+"""Amnesia faults: a node's state directory is wiped, or restored from an old copy (docs/internals/consensus.md)."""
 
 import copy
 
@@ -13,12 +13,12 @@ from tests.unit.raft.harness import HEARTBEAT, TIMEOUT, Bench, leading, led, mem
 
 
 def empty(bench: Bench, name: str) -> None:
-    """Start a node with an empty folder."""
+    """Restart a node with an empty disk."""
     bench.replace_disk(name, Disk(bench.disks[name].bootstrap))
 
 
 def settled(size: int, *, guarded: bool = False) -> Bench:
-    """Return a cluster that a leads, in which all know who has signed for an entry."""
+    """Return a cluster led by a, in which every node has seen who signed for an entry."""
     bench = Bench(size, guarded=guarded)
     bench.stand("a")
     bench.propose("a", b"1", b"2")
@@ -26,7 +26,7 @@ def settled(size: int, *, guarded: bool = False) -> Bench:
     return bench
 
 
-def test_an_emptied_disk_is_filled_again() -> None:
+def test_wiped_follower_catches_up() -> None:
     bench = settled(3)
     empty(bench, "b")
     bench.down = {"c"}
@@ -35,7 +35,7 @@ def test_an_emptied_disk_is_filled_again() -> None:
     assert bench.data("a") == bench.data("b") == [b"1", b"2", b"3"]
 
 
-def test_two_members_get_over_the_loss_of_one_disk() -> None:
+def test_two_node_cluster_survives_loss_of_one_disk() -> None:
     bench = settled(2)
     empty(bench, "b")
     bench.start("a")
@@ -46,11 +46,11 @@ def test_two_members_get_over_the_loss_of_one_disk() -> None:
     assert bench.data("b") == bench.data("a") == [b"1", b"2"]
 
 
-@pytest.mark.parametrize("emptied", [False, True])
-def test_a_disk_that_went_back_helps_nobody_of_three_to_replace_what_is_committed(emptied: bool) -> None:
+@pytest.mark.parametrize("wiped", [False, True])
+def test_rolled_back_voter_cannot_help_overwrite_committed_entry(wiped: bool) -> None:
     bench = led(3)
-    old = Disk(bench.disks["b"].bootstrap) if emptied else copy.copy(bench.disks["b"])
-    bench.propose("a", b"1", b"2")  # c writes what it saw with the next entry
+    old = Disk(bench.disks["b"].bootstrap) if wiped else copy.copy(bench.disks["b"])
+    bench.propose("a", b"1", b"2")  # c persists the signers that it saw along with the next entry
     bench.down = {"c"}
     bench.propose("a", b"only a and b hold this")
     bench.replace_disk("b", old)
@@ -65,16 +65,16 @@ def test_a_disk_that_went_back_helps_nobody_of_three_to_replace_what_is_committe
     assert [bench.data(name) for name in "abc"] == [[b"1", b"2", b"only a and b hold this"]] * 3
 
 
-@pytest.mark.parametrize("guarded", [False, True])
-def test_of_four_that_bear_a_liar_one_disk_may_go_back(guarded: bool) -> None:
-    """Else c would need all four, for it can't tell what b has forgotten."""
-    bench = settled(4, guarded=guarded)
+@pytest.mark.parametrize("bft_mode", [False, True])
+def test_four_nodes_tolerate_one_wiped_voter_only_in_bft_mode(bft_mode: bool) -> None:
+    """Without BFT mode c needs all four votes, because it can't tell what b has forgotten."""
+    bench = settled(4, guarded=bft_mode)
     bench.down = {"d"}
     bench.propose("a", b"3")
     bench.down = {"a"}
     empty(bench, "b")
     bench.pass_time(10 * TIMEOUT)
-    assert bench.leaders() - {"a"} == ({"c"} if guarded else set())
+    assert bench.leaders() - {"a"} == ({"c"} if bft_mode else set())
     bench.start("a")
     bench.down = set()
     bench.pass_time(10 * TIMEOUT)
@@ -84,8 +84,8 @@ def test_of_four_that_bear_a_liar_one_disk_may_go_back(guarded: bool) -> None:
     assert bench.data("b") == [b"1", b"2", b"3", b"4"]
 
 
-def test_an_emptied_node_that_waits_to_join_helps_nobody_to_lead() -> None:
-    """Else a node that missed the removals makes itself the leader of the former cluster beside the present one."""
+def test_wiped_node_waiting_to_join_does_not_elect_removed_node() -> None:
+    """Otherwise a node that missed the removals could lead the old membership alongside the current one."""
     bench = led(3)
     bench.down = {"c"}
     for name in "cb":
@@ -101,7 +101,7 @@ def test_an_emptied_node_that_waits_to_join_helps_nobody_to_lead() -> None:
         assert "c" not in bench.leaders()
 
 
-def test_all_know_whose_disk_went_back_until_it_is_filled() -> None:
+def test_amnesia_fault_is_reported_until_node_catches_up() -> None:
     bench = settled(3)
     bench.sign_life()
     empty(bench, "b")
@@ -114,7 +114,7 @@ def test_all_know_whose_disk_went_back_until_it_is_filled() -> None:
     assert [raft.amnesia_faults for raft in bench.nodes.values()] == [[], [], []]
 
 
-def test_only_who_starts_with_less_than_it_was_sure_of_has_forgotten() -> None:
+def test_detector_flags_only_nodes_that_restart_behind_their_commit_vote() -> None:
     memory, raft = AmnesiaDetector({}), leading(3)
     mark, before = raft.log.last_point, (1, 1)
     for name in "abc":
@@ -124,17 +124,17 @@ def test_only_who_starts_with_less_than_it_was_sure_of_has_forgotten() -> None:
     assert [memory.is_intact(name, before) for name in "abc"] == [True, False, False]
     for name in "abc":
         memory.on_ping(name, Ping(b"first", before))
-    assert memory.faults == [], "a sign of life may come late"
+    assert memory.faults == [], "a ping may be delayed"
     for name in "abc":
         memory.on_ping(name, Ping(b"second", before))
     assert memory.faults == [LostEntries("b", mark.index, 1), LostEntries("c", mark.index, 1)]
     memory.retain("ac")
     assert memory.faults == [LostEntries("c", mark.index, 1)]
-    assert memory.is_intact("b", NULL_ENTRY_ID), "who is added again begins with an empty log"
+    assert memory.is_intact("b", NULL_ENTRY_ID), "a node that is added again starts with an empty log"
 
 
 @pytest.mark.parametrize(
-    ("size", "guarded", "sound", "forgetful", "outcome"),
+    ("size", "bft_mode", "intact", "amnesiac", "outcome"),
     [
         (2, False, "a", "b", ElectionOutcome.WON),
         (3, False, "a", "b", ElectionOutcome.PENDING),
@@ -149,22 +149,22 @@ def test_only_who_starts_with_less_than_it_was_sure_of_has_forgotten() -> None:
         (5, True, "ab", "cd", ElectionOutcome.PENDING),
     ],
 )
-def test_forgetful_voters_count_as_liars_unless_all_give_their_vote(
-    size: int, guarded: bool, sound: str, forgetful: str, outcome: ElectionOutcome
+def test_tally_counts_amnesiac_voters_as_faulty_unless_vote_is_unanimous(
+    size: int, bft_mode: bool, intact: str, amnesiac: str, outcome: ElectionOutcome
 ) -> None:
-    """Each committed entry is on one of the others at least, as long as the forgetful ones are no quorum."""
-    tally = Tally(members(size, guarded=guarded))
-    for voter in sound + forgetful:
-        tally.record(voter, True, amnesiac=voter in forgetful)
+    """As long as the amnesiac voters are not a quorum, every committed entry is on at least one other voter."""
+    tally = Tally(members(size, guarded=bft_mode))
+    for voter in intact + amnesiac:
+        tally.record(voter, True, amnesiac=voter in amnesiac)
     assert tally.outcome is outcome
 
 
 def empty_to_join(bench: Bench, name: str) -> None:
-    """Start a node with an empty folder and ``join = true``."""
+    """Restart a node with an empty disk and ``join = true``."""
     bench.replace_disk(name, Disk(membership.make_membership(bench.nodes.keys() - {name})))
 
 
-def test_an_emptied_node_that_joins_does_not_vote_on_an_old_certificate() -> None:
+def test_wiped_joining_node_does_not_vote_based_on_old_certificate() -> None:
     bench = Bench(3)
     bench.lost = lambda _sender, to, message: (
         to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
@@ -187,7 +187,7 @@ def test_an_emptied_node_that_joins_does_not_vote_on_an_old_certificate() -> Non
     assert bench.leaders() - {leader}, "b votes again once a leader has filled its log"
 
 
-def test_an_emptied_node_that_joins_does_not_vote_on_its_old_promotion() -> None:
+def test_wiped_joining_node_does_not_vote_based_on_its_old_promotion() -> None:
     bench = settled(2, guarded=True)
     bench.join("c")
     empty_to_join(bench, "c")
@@ -203,7 +203,7 @@ def test_an_emptied_node_that_joins_does_not_vote_on_its_old_promotion() -> None
     assert not any(sender == "c" and getattr(message, "granted", False) for sender, _, message in bench.sent)
 
 
-def test_two_members_get_over_the_loss_of_the_disk_of_one_that_joined() -> None:
+def test_two_node_cluster_survives_disk_loss_of_node_configured_to_join() -> None:
     bench = settled(2)
     empty_to_join(bench, "b")
     bench.start("a")

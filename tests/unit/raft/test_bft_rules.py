@@ -1,4 +1,4 @@
-"""Rules of signed consensus, one by one: each test fails if its rule is left out."""
+"""The rules of BFT consensus, one per test: each test fails if its rule is removed."""
 
 from typing import Literal
 
@@ -48,7 +48,7 @@ from tests.unit.raft.test_elections import LATE, follower_with_proof, granted
 LEADS = Entry(1, 1, "leads", b"a")
 
 
-def test_the_proof_of_one_mark_shows_no_other() -> None:
+def test_vote_request_is_rejected_if_qc_does_not_match_prepared_point() -> None:
     raft, proof = follower_with_proof()
     asked = request(raft, "b", 2, trial=True, proven=proof)
     raft.step("b", msgspec.structs.replace(asked, mark=LogPoint(1, 9, b"another")), LATE)
@@ -57,7 +57,7 @@ def test_the_proof_of_one_mark_shows_no_other() -> None:
     assert granted(raft) == [True]
 
 
-def test_nobody_leads_with_the_votes_for_another() -> None:
+def test_election_qc_is_accepted_only_from_elected_node() -> None:
     raft = core("a", 3)
     votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "b"), "b", "c")
     raft.step("c", votes, T0)
@@ -66,7 +66,7 @@ def test_nobody_leads_with_the_votes_for_another() -> None:
     assert raft.leader == "b"
 
 
-def test_no_vote_in_a_past_term() -> None:
+def test_vote_for_stale_term_is_rejected() -> None:
     raft = core("a", 3)
     earlier, later = request(raft, "b", 1), request(raft, "b", 2)
     assert later.risen is not None
@@ -75,7 +75,7 @@ def test_no_vote_in_a_past_term() -> None:
     assert (raft.term, granted(raft)) == (2, [False])
 
 
-def test_a_vote_is_saved_though_the_term_was_before() -> None:
+def test_vote_is_persisted_even_if_term_is_unchanged() -> None:
     raft = core("a", 3)
     asked = request(raft, "b", 1)
     assert asked.risen is not None
@@ -89,7 +89,7 @@ def test_a_vote_is_saved_though_the_term_was_before() -> None:
     assert state.voted_for == "b"
 
 
-def test_nobody_votes_for_who_counts_the_votes_of_former_voters() -> None:
+def test_pre_vote_is_rejected_if_candidate_uses_stale_membership() -> None:
     cluster = Lasting("abcd")
     trial, _ = cluster.elect(1)
     after = membership.make_membership("abce")
@@ -105,14 +105,14 @@ def test_nobody_votes_for_who_counts_the_votes_of_former_voters() -> None:
     assert voted == [["e"], ["a", "b", "c", "e"]]
 
 
-def test_a_trial_is_for_the_next_term_only() -> None:
+def test_pre_vote_is_granted_only_for_next_term() -> None:
     raft = core("a", 3)
     for term, expected in ((2, False), (1, True)):
         raft.step("b", msgspec.structs.replace(request(raft, "b", term, trial=True), risen=None), T0)
         assert granted(raft) == [expected]
 
 
-def test_who_forsakes_a_leader_lets_another_stand() -> None:
+def test_follower_grants_pre_vote_after_revoking_lease() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
     asked = request(raft, "c", 2, trial=True)
@@ -122,7 +122,7 @@ def test_who_forsakes_a_leader_lets_another_stand() -> None:
     assert granted(raft) == [False, True]
 
 
-def test_a_restored_lease_protects_the_leader_again() -> None:
+def test_follower_rejects_pre_vote_after_restoring_lease() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
     raft.revoke_lease()
@@ -131,7 +131,7 @@ def test_a_restored_lease_protects_the_leader_again() -> None:
     assert granted(raft) == [False]
 
 
-def test_a_leader_that_only_says_that_it_lives_is_left_after_two_periods() -> None:
+def test_heartbeats_stop_renewing_lease_after_two_periods() -> None:
     raft = core("a", 3)
     follow(raft, "b", 1)
     end, due = MAX_LEASE_PERIODS * Consensus().period_s, []
@@ -142,11 +142,11 @@ def test_a_leader_that_only_says_that_it_lives_is_left_after_two_periods() -> No
 
 
 def signs(raft: Raft) -> list[int]:
-    """Return the entries up to which a core has signed what it says now."""
+    """Drain a core's output, and return the indices of the log points that it signed."""
     return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
-def test_what_is_committed_elsewhere_commits_no_entry_of_this_log() -> None:
+def test_commit_qc_for_different_history_commits_nothing() -> None:
     raft = core("b", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, Entry(1, 1, "leads", b"a")), T0)
@@ -156,15 +156,15 @@ def test_what_is_committed_elsewhere_commits_no_entry_of_this_log() -> None:
     assert raft.log.commit == 1
 
 
-@pytest.mark.parametrize(("mark", "signed_for"), [(GENESIS, [1]), (LogPoint(1, 1, b"proven"), [])])
-def test_nobody_signs_for_a_leader_whose_log_lacks_what_its_voters_named(mark: LogPoint, signed_for: list[int]) -> None:
+@pytest.mark.parametrize(("point", "signed_for"), [(GENESIS, [1]), (LogPoint(1, 1, b"proven"), [])])
+def test_follower_signs_only_if_leader_log_contains_its_election_point(point: LogPoint, signed_for: list[int]) -> None:
     raft = core("b", 3)
-    raft.step("a", signed(Vote("vote", raft.voters.key, mark, 2, "a"), "a", "c"), T0)
+    raft.step("a", signed(Vote("vote", raft.voters.key, point, 2, "a"), "a", "c"), T0)
     raft.step("a", appended(raft, Entry(1, 2, "leads", b"a")), T0)
     assert (raft.leader, signs(raft)) == ("a", signed_for)
 
 
-def test_nobody_signs_before_it_has_what_an_entry_names() -> None:
+def test_follower_does_not_sign_entry_that_it_cannot_validate_yet() -> None:
     raft = core("b", 3)
     raft._validate = waiting_for(lambda entry: entry.kind == "data")
     follow(raft, "a", 1)
@@ -173,8 +173,8 @@ def test_nobody_signs_before_it_has_what_an_entry_names() -> None:
     assert signs(raft) == [1]
 
 
-def test_nobody_needs_what_entries_of_version_0_1_name() -> None:
-    """Its models may be gone, and no leader can supply them before it has committed something."""
+def test_follower_does_not_validate_entries_from_version_0_1() -> None:
+    """Their models may have been deleted, and a leader can't supply them before its first commit."""
     raft = core("b", 3)
     raft._validate = waiting_for(lambda entry: entry.kind == "data")
     follow(raft, "a", 2)
@@ -185,14 +185,14 @@ def test_nobody_needs_what_entries_of_version_0_1_name() -> None:
 @pytest.mark.parametrize(
     "entry", [Entry(1, 2, "leads", b"c"), Entry(1, 2, "data", b"x"), Entry(1, 1, "data", b"as of version 0.1")]
 )
-def test_a_term_begins_with_its_leaders_name_and_signatures_cover_all(entry: Entry) -> None:
+def test_term_must_start_with_leader_entry_and_unchained_entries_are_rejected(entry: Entry) -> None:
     raft = Bench(4, guarded=True).nodes["b"]
     follow(raft, "a", 2)
     with pytest.raises(RemoteError, match="no correct leader"):
         raft.step("a", appended(raft, entry), T0)
 
 
-def test_who_was_caught_is_followed_no_more_in_its_term() -> None:
+def test_leader_that_sent_invalid_entry_is_banned_for_its_term() -> None:
     raft = core("b", 3)
     votes = signed(Vote("vote", raft.voters.key, GENESIS, 1, "a"), "a", "c")
     raft.step("a", votes, T0)
@@ -202,20 +202,20 @@ def test_who_was_caught_is_followed_no_more_in_its_term() -> None:
     assert raft.leader is None
 
 
-def test_a_mark_names_all_entries_before_it() -> None:
+def test_log_point_depends_on_all_preceding_entries() -> None:
     last = Entry(2, 1, "data", b"x")
     one, other = (next_point(GENESIS, Entry(1, 1, "leads", name)) for name in (b"a", b"b"))
     assert next_point(one, last) != next_point(other, last)
 
 
-def test_a_leader_refuses_a_signature_that_is_not_the_senders() -> None:
+def test_leader_rejects_vote_signed_by_node_other_than_sender() -> None:
     raft = leading(3)
     claim = Vote("held", raft.voters.key, raft.log.last_point)
     with pytest.raises(RemoteError, match="not the sender's"):
         raft.step("b", SignedVote(claim, signed(claim, "c").signatures["c"]), T0)
 
 
-def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
+def test_follower_requires_bft_quorum_to_commit_enabling_bft() -> None:
     raft = core("b", 5)
     follow(raft, "a", 1)
     guarded = encode_membership(raft.voters.with_bft())
@@ -228,7 +228,7 @@ def test_a_cluster_becomes_guarded_by_a_quorum_against_liars() -> None:
     assert commits == [0, 2]
 
 
-def test_only_what_a_quorum_was_sure_of_changes_the_voters() -> None:
+def test_config_change_requires_matching_commit_qc() -> None:
     raft = core("a", 3)
     before, entry = next_point(GENESIS, LEADS), Entry(2, 1, "members", encode_membership(members(4)))
     mark = next_point(before, entry)
@@ -239,14 +239,14 @@ def test_only_what_a_quorum_was_sure_of_changes_the_voters() -> None:
     show("sure", mark, "b")
     wrong: list[tuple[Literal["held", "sure"], LogPoint]] = [("held", mark), ("sure", LogPoint(1, 2, b"another"))]
     for kind, at in wrong:
-        with pytest.raises(RemoteError, match="not what was signed"):
+        with pytest.raises(RemoteError, match="does not match its certificate"):
             show(kind, at, "b", "c")
     assert set(raft.voters.voters) == set("abc")
     show("sure", mark, "b", "c")
     assert set(raft.voters.voters) == set("abcd")
 
 
-def test_nobody_is_to_stand_before_it_has_acknowledged_all() -> None:
+def test_timeout_now_is_sent_only_after_transferee_acknowledges_whole_log() -> None:
     raft = leading(3)
     accept(raft, "b", "c")
     upto = raft.log.last_index
@@ -259,7 +259,7 @@ def test_nobody_is_to_stand_before_it_has_acknowledged_all() -> None:
     assert heirs == [[], ["b"]]
 
 
-def test_signatures_of_a_learner_commit_nothing() -> None:
+def test_learner_signatures_do_not_count_toward_commit() -> None:
     with_learner = Membership(members(3).voters, {"d": "d"})
     raft = leading(3, [LEADS, Entry(2, 1, "members", encode_membership(with_learner))])
     accept(raft, "d")
@@ -268,7 +268,7 @@ def test_signatures_of_a_learner_commit_nothing() -> None:
     assert raft.log.commit == raft.log.last_index
 
 
-def test_no_learner_votes_before_the_first_entry_of_the_term_is_committed() -> None:
+def test_learner_is_not_promoted_before_first_commit_of_term() -> None:
     with_learner = Membership(members(3).voters, {"d": "d"})
     log = [LEADS, Entry(2, 1, "members", encode_membership(with_learner))]
     raft = leading(3, log, HardState(1, commit=2))
@@ -276,7 +276,7 @@ def test_no_learner_votes_before_the_first_entry_of_the_term_is_committed() -> N
     assert set(raft.log.membership.learners) == {"d"}
 
 
-def test_a_snapshot_stays_as_it_is() -> None:
+def test_later_commits_do_not_mutate_snapshot() -> None:
     snapshot = Snapshot(1, 1, members(3), {"a": 1}, "a", {}, b"")
     log = Log(PersistedLog((), snapshot.point, snapshot), 1, members(3))
     log.append([Entry(2, 2, "leads", b"a")])
@@ -284,17 +284,17 @@ def test_a_snapshot_stays_as_it_is() -> None:
     assert (log.turns.terms_led("a"), snapshot.turns) == (2, {"a": 1})
 
 
-@pytest.mark.parametrize("is_whole", [True, False])
-def test_a_log_that_went_back_is_no_heirs(is_whole: bool) -> None:
+@pytest.mark.parametrize("accepted", [True, False])
+def test_leadership_is_not_transferred_to_follower_with_rolled_back_log(accepted: bool) -> None:
     raft = leading(3)
     accept(raft, "b", "c")
-    raft.step("b", AppendEntriesReply(1, is_whole, raft.log.last_index, 0), T0)
+    raft.step("b", AppendEntriesReply(1, accepted, raft.log.last_index, 0), T0)
     raft.ready()
     raft.transfer_leadership(T0, "b")
-    assert any(isinstance(message, TimeoutNow) for _, message in raft.ready().messages) == is_whole
+    assert any(isinstance(message, TimeoutNow) for _, message in raft.ready().messages) == accepted
 
 
-def test_an_answer_to_an_earlier_leader_is_ignored() -> None:
+def test_append_reply_from_earlier_term_is_ignored() -> None:
     raft = leading(3, entries(1))
     raft.step("b", AppendEntriesReply(1, True, 9, 0), T0)
     raft.transfer_leadership(T0, "b")

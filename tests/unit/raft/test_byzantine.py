@@ -1,4 +1,4 @@
-"""What one liar among five can't do, message by message. The liar is e; it signs whatever helps it."""
+"""Scripted attacks by one Byzantine node among five. The attacker is e, and signs whatever serves the attack."""
 
 import random
 from collections.abc import Iterable
@@ -42,7 +42,7 @@ AT_FIRST = next_point(GENESIS, FIRST)
 
 
 class Cluster:
-    """Four honest nodes in one process. Messages arrive at once, except those from or to a node that is cut off."""
+    """Four correct nodes in one process. Messages arrive immediately, except to or from a partitioned node."""
 
     def __init__(self) -> None:
         self.now = Monotonic(0.0)
@@ -66,7 +66,7 @@ class Cluster:
         )
 
     def say(self, message: RaftMessage, to: Iterable[NodeName] = "abcd") -> None:
-        """The liar says something."""
+        """Deliver a message from the attacker."""
         for name in to:
             self.nodes[name].step("e", message, self.now)
         self.settle()
@@ -87,7 +87,7 @@ class Cluster:
                         self.nodes[to].step(name, message, self.now)
 
     def _help(self, name: NodeName, message: RaftMessage) -> None:
-        """The liar signs all that honest candidates and leaders ask for."""
+        """Have the attacker sign everything that correct candidates and leaders request."""
         if isinstance(message, RequestVote):
             signature = LIAR.sign(encode_vote(message.to_vote(name)))
             self.nodes[name].step("e", RequestVoteReply(message.term, message.trial, True, signature), self.now)
@@ -107,7 +107,7 @@ class Cluster:
             self.settle()
 
     def signed(self, claim: Vote) -> QuorumCertificate:
-        """Return what the liar can show of a claim: its own signature, and what it was sent."""
+        """Return the best certificate that the attacker can build: its own signature and those that it received."""
         found = {"e": LIAR.sign(encode_vote(claim))}
         for name, message in self.to_liar:
             signature = message.signature if isinstance(message, SignedVote | RequestVoteReply) else b""
@@ -116,21 +116,21 @@ class Cluster:
         return QuorumCertificate(claim, found)
 
     def elect_liar(self) -> None:
-        """The liar is elected as anybody may be."""
+        """Elect the attacker through a regular election."""
         self.say(RequestVote(1, True, 0, 0, KEY, GENESIS, None, None))
         trial = self.signed(Vote("trial", KEY, GENESIS, 1, "e"))
         self.say(RequestVote(1, False, 0, 0, KEY, GENESIS, None, trial))
         self.say(self.signed(Vote("vote", KEY, GENESIS, 1, "e")))
 
 
-def test_nobody_follows_a_leader_without_votes() -> None:
+def test_leader_without_election_qc_is_not_followed() -> None:
     cluster = Cluster()
     cluster.say(AppendEntries(1, GENESIS, KEY, (FIRST,), 1))
     cluster.say(cluster.signed(Vote("vote", KEY, GENESIS, 1, "e")))
     assert all(raft.leader is None and raft.log.last_index == 0 for raft in cluster.nodes.values())
 
 
-def test_no_claim_moves_a_term() -> None:
+def test_uncertified_messages_do_not_advance_term() -> None:
     cluster = Cluster()
     cluster.say(RequestVote(MAX_TERM, False, 9, 9, KEY, GENESIS, None, None))
     cluster.say(RequestVoteReply(MAX_TERM, False, False))
@@ -138,7 +138,7 @@ def test_no_claim_moves_a_term() -> None:
     assert {raft.term for raft in cluster.nodes.values()} == {0}
 
 
-def test_a_leader_that_proposes_what_nobody_can_read_is_left() -> None:
+def test_leader_that_proposes_malformed_entry_is_replaced() -> None:
     cluster = Cluster()
     cluster.elect_liar()
     assert {raft.leader for raft in cluster.nodes.values()} == {"e"}
@@ -151,8 +151,8 @@ def test_a_leader_that_proposes_what_nobody_can_read_is_left() -> None:
 
 
 @pytest.mark.parametrize("lacking", ["abcd", "d"])
-def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
-    """Such as a model that nobody has, or only some: the quorum needs all four honest nodes."""
+def test_entry_that_no_quorum_can_validate_is_dropped_with_its_leader(lacking: str) -> None:
+    """For example, a model that some or all nodes lack. The quorum needs all four correct nodes."""
     cluster = Cluster()
     for name in lacking:
         cluster.nodes[name]._validate = waiting_for(lambda entry: entry.data == b"a model")
@@ -167,8 +167,10 @@ def test_what_too_few_can_sign_for_stops_only_its_leader(lacking: str) -> None:
 
 
 @pytest.mark.parametrize("phases", [1, 2])
-def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Why a commit takes two phases: with one, this liar forks the log, though four of five have signed each entry."""
+def test_equivocating_leader_forks_log_with_one_phase_but_not_with_two(
+    phases: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a one-phase commit the attacker forks the log, although four of five nodes have signed each entry."""
     if phases == 1:
         keep = CertifiedState.record
 
@@ -185,12 +187,12 @@ def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch)
     cluster.say(cluster.signed(Vote("held", KEY, next_point(AT_FIRST, one))), "a")
     assert cluster.committed["a"] == ([FIRST, one] if phases == 1 else [])
     cluster.cut = {"a"}
-    cluster.pass_time(3, "d")  # d is the first to miss the leader
+    cluster.pass_time(3, "d")  # d times out first
     assert cluster.nodes["d"].role is Role.LEADER
     assert cluster.committed["b"][0] == Entry(1, 2, "leads", b"d")
     cluster.cut = set()
     if phases == 1:
-        with pytest.raises(RemoteError, match="in the place of others"):
+        with pytest.raises(RemoteError, match="overwrite committed"):
             cluster.pass_time(1)
         return
     cluster.pass_time(3)
@@ -198,9 +200,9 @@ def test_two_entries_for_one_place(phases: int, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_an_earlier_version_has_committed_stays(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is proven after an upgrade, so the first election compares logs. Nodes are in terms of their own."""
-    monkeypatch.setattr(Witness, "_require_safe", lambda *_: None)  # it looks at proofs
+def test_entries_committed_by_version_0_1_survive_upgrade(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is prepared after an upgrade, so the first election compares logs. The nodes start in different terms."""
+    monkeypatch.setattr(Witness, "_require_safe", lambda *_: None)  # that check compares prepared points
     world, chance = World(seed, 5), random.Random(seed)
     members = membership.make_membership(world.names, bft_mode=False)
     entries = [Entry(1, 1, "no-op", b"node0"), Entry(2, 1, "members", encode_membership(members))]

@@ -46,16 +46,16 @@ from tests.unit.raft.harness import (
 )
 
 LATE = Monotonic(3 * TIMEOUT)
-"""Who heard a leader at T0 hears it no more."""
+"""A time at which a lease renewed at T0 has expired."""
 
 
 def granted(raft: Raft) -> list[bool]:
-    """Return what a core answers to those that asked for its vote."""
+    """Drain a core's output, and return whether it granted each vote request."""
     return [message.granted for _, message in raft.ready().messages if isinstance(message, RequestVoteReply)]
 
 
 def follower_with_proof() -> tuple[Raft, QuorumCertificate]:
-    """Return core a of three, which b led in term 1, and the proof of the only entry."""
+    """Return core a of three, following b in term 1, and the prepare QC of its only entry."""
     raft = core("a", 3)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
@@ -65,21 +65,21 @@ def follower_with_proof() -> tuple[Raft, QuorumCertificate]:
     return raft, proof
 
 
-# --- who must agree ---------------------------------------------------------------------------------------------------
+# --- quorums ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("size", "majority", "guarded"),
+    ("size", "majority", "bft_mode"),
     [(1, 1, 1), (2, 2, 2), (3, 2, 2), (4, 3, 3), (5, 3, 4), (6, 4, 4), (7, 4, 5), (10, 6, 7), (40, 21, 27)],
 )
-def test_a_quorum_is_a_majority_or_more_against_liars(size: int, majority: int, guarded: int) -> None:
+def test_quorum_is_majority_or_larger_in_bft_mode(size: int, majority: int, bft_mode: int) -> None:
     assert quorum(size, 0) == majority
-    assert quorum(size, max_byzantine(size)) == guarded
-    assert 2 * guarded - size > max_byzantine(size), "two quorums share an honest member"
+    assert quorum(size, max_byzantine(size)) == bft_mode
+    assert 2 * bft_mode - size > max_byzantine(size), "two quorums share an honest member"
     assert quorum_value(range(size), majority) == size - majority
 
 
-def test_a_tally_counts_senders_not_messages() -> None:
+def test_tally_counts_each_voter_once() -> None:
     tally = Tally(members(5))
     outcomes = []
     for voter, vote in [("b", True), ("b", True), ("z", True), ("b", False), ("c", True), ("d", True)]:
@@ -88,7 +88,7 @@ def test_a_tally_counts_senders_not_messages() -> None:
     assert outcomes == [ElectionOutcome.PENDING] * 5 + [ElectionOutcome.WON]
 
 
-def test_a_lone_node_leads_at_once() -> None:
+def test_single_node_becomes_leader_immediately() -> None:
     raft = core("a", 1)
     raft.tick(T0)
     ready = raft.ready()
@@ -100,7 +100,7 @@ def test_a_lone_node_leads_at_once() -> None:
     assert not raft.transfer_leadership(T0)
 
 
-def test_a_duplicated_vote_does_not_elect() -> None:
+def test_duplicate_votes_do_not_elect_candidate() -> None:
     """Section 5.2: votes from a majority of the servers."""
     raft = candidate(5)
     roles = []
@@ -110,7 +110,7 @@ def test_a_duplicated_vote_does_not_elect() -> None:
     assert roles == [Role.CANDIDATE] * 4 + [Role.LEADER]
 
 
-def test_a_vote_with_another_nodes_signature_does_not_elect() -> None:
+def test_vote_with_another_nodes_signature_is_not_counted() -> None:
     raft = candidate(3)
     signature = signed(asked(raft).to_vote("a"), "c").signatures["c"]
     roles = []
@@ -120,24 +120,24 @@ def test_a_vote_with_another_nodes_signature_does_not_elect() -> None:
     assert [*roles, raft.role] == [Role.CANDIDATE, Role.LEADER]
 
 
-def test_two_of_four_are_no_majority() -> None:
+def test_two_votes_of_four_do_not_elect_candidate() -> None:
     raft = candidate(4)
     grant(raft, "b")
     assert raft.role is Role.CANDIDATE
 
 
 @pytest.mark.parametrize(("down", "role"), [("e", Role.LEADER), ("de", Role.CANDIDATE)])
-def test_four_of_five_elect_against_liars(down: str, role: Role) -> None:
+def test_election_in_bft_mode_needs_four_of_five_votes(down: str, role: Role) -> None:
     bench = Bench(5, guarded=True)
     bench.down = set(down)
     bench.stand("a")
     assert bench.nodes["a"].role is role
 
 
-# --- giving votes -----------------------------------------------------------------------------------------------------
+# --- granting votes ---------------------------------------------------------------------------------------------------
 
 
-def test_one_vote_a_term_kept_over_a_restart() -> None:
+def test_node_votes_once_per_term_even_after_restart() -> None:
     """Figure 2, RequestVote receiver, rule 2."""
     raft = core("a", 3)
     raft.step("b", request(raft, "b", 1), T0)
@@ -150,51 +150,51 @@ def test_one_vote_a_term_kept_over_a_restart() -> None:
     assert granted(again) == [False, True]
 
 
-@pytest.mark.parametrize("trial", [True, False])
+@pytest.mark.parametrize("pre_vote", [True, False])
 @pytest.mark.parametrize(
-    ("end", "fit"), [((2, 3), True), ((2, 4), True), ((3, 1), True), ((2, 2), False), ((1, 9), False)]
+    ("end", "expected"), [((2, 3), True), ((2, 4), True), ((3, 1), True), ((2, 2), False), ((1, 9), False)]
 )
-def test_only_an_up_to_date_log_gets_a_vote_while_nothing_is_proven(
-    end: tuple[int, int], fit: bool, trial: bool
+def test_vote_requires_up_to_date_log_while_nothing_is_prepared(
+    end: tuple[int, int], expected: bool, pre_vote: bool
 ) -> None:
-    """Section 5.4.1: the later last term wins; of equal ones the longer log."""
+    """Section 5.4.1: the later last term wins; with equal terms, the longer log."""
     raft = core("a", 3, entries(1, 1, 2))
-    raft.step("b", request(raft, "b", 5, trial=trial, end=end), T0)
-    assert granted(raft) == [fit]
+    raft.step("b", request(raft, "b", 5, trial=pre_vote, end=end), T0)
+    assert granted(raft) == [expected]
 
 
-@pytest.mark.parametrize("trial", [True, False])
-def test_only_the_latest_proven_mark_gets_a_vote(trial: bool) -> None:
-    """This takes the place of section 5.4.1: a log that nobody has signed may end anywhere."""
+@pytest.mark.parametrize("pre_vote", [True, False])
+def test_vote_requires_up_to_date_prepared_point(pre_vote: bool) -> None:
+    """Replaces the rule of section 5.4.1, because a candidate can claim any unsigned log."""
     raft, proof = follower_with_proof()
     later = Vote("held", raft.voters.key, LogPoint(2, 2, b"later"))
     for proven, fit in [(None, False), (signed(later, "c"), False), (signed(later, "b", "c"), True), (proof, True)]:
-        raft.step("c", request(raft, "c", 3, trial=trial, end=(2, 9), proven=proven), LATE)
+        raft.step("c", request(raft, "c", 3, trial=pre_vote, end=(2, 9), proven=proven), LATE)
         assert granted(raft) == [fit]
 
 
-def test_a_vote_needs_a_trial_that_was_won() -> None:
+def test_vote_requires_candidates_own_pre_vote_qc() -> None:
     raft = core("a", 3)
     won = request(raft, "b", 1)
-    raft.step("c", won, T0)  # it was b's
+    raft.step("c", won, T0)  # the pre-vote QC is b's
     assert granted(raft) == [False]
     raft.step("b", won, T0)
     assert granted(raft) == [True]
 
 
-def test_a_proof_that_comes_during_a_trial_costs_no_vote() -> None:
+def test_prepare_qc_received_during_pre_vote_does_not_invalidate_campaign() -> None:
     raft, voter = core("a", 3), core("c", 3)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, Entry(1, 1, "leads", b"b")), T0)
     raft.tick(election_due(raft))
     raft.step("b", signed(Vote("held", raft.voters.key, raft.log.last_point), "b", "c"), T0)
     grant(raft, "c")
-    assert raft.term == 2, "the trial is won"
+    assert raft.term == 2, "the pre-vote is won"
     voter.step("a", asked(raft), T0)
     assert granted(voter) == [True]
 
 
-def test_trials_raise_no_term_and_bind_nobody() -> None:
+def test_pre_vote_changes_neither_term_nor_vote() -> None:
     """Thesis, 9.6."""
     raft = core("a", 3)
     raft.step("b", request(raft, "b", 1, trial=True), T0)
@@ -205,8 +205,8 @@ def test_trials_raise_no_term_and_bind_nobody() -> None:
     assert granted(raft) == [True]
 
 
-def test_trials_are_granted_to_one_at_a_time() -> None:
-    """Two that win their trials at once split the votes, and nobody leads for another timeout."""
+def test_pre_vote_is_granted_to_one_candidate_at_a_time() -> None:
+    """Two simultaneous pre-vote winners would split the vote, which costs another election timeout."""
     raft = core("a", 5)
     for sender, seconds, allowed in [
         ("c", 0.0, True),
@@ -219,16 +219,16 @@ def test_trials_are_granted_to_one_at_a_time() -> None:
         assert granted(raft) == [allowed]
 
 
-def test_a_favourite_gives_way_to_a_better_one() -> None:
-    """Of many who try at once each would be favoured by a few, and none be elected."""
+def test_pre_vote_grant_moves_to_higher_ranked_candidate() -> None:
+    """Otherwise concurrent candidates would each get a few pre-votes, and none would be elected."""
     raft = core("a", 5)
     for sender, allowed in [("d", True), ("b", True), ("d", False), ("c", False)]:
         raft.step(sender, request(raft, sender, 1, trial=True), T0)
         assert granted(raft) == [allowed]
 
 
-def test_who_was_favoured_in_vain_comes_after_the_others() -> None:
-    """Else a member that asks and asks, and never stands, would keep them from that."""
+def test_candidate_whose_pre_vote_grant_expired_ranks_last() -> None:
+    """Otherwise a member that keeps requesting pre-votes but never campaigns would block the others."""
     raft = core("e", 5)
     for sender, seconds, allowed in [
         ("a", 0.0, True),
@@ -241,7 +241,7 @@ def test_who_was_favoured_in_vain_comes_after_the_others() -> None:
         assert granted(raft) == [allowed]
 
 
-def test_who_has_given_way_stands_only_if_the_other_one_does_not_win() -> None:
+def test_pre_candidate_that_yielded_campaigns_only_after_grant_expires() -> None:
     raft = core("b", 3)
     raft.tick(raft.next_deadline)
     now = Monotonic(election_due(raft) - TIMEOUT)
@@ -255,18 +255,18 @@ def test_who_has_given_way_stands_only_if_the_other_one_does_not_win() -> None:
     assert now >= PRE_VOTE_GRANT_TIMEOUTS * TIMEOUT
 
 
-@pytest.mark.parametrize(("sender", "gives_way"), [("a", True), ("c", False)])
-def test_of_two_that_try_at_once_one_gives_way(sender: str, gives_way: bool) -> None:
-    """To who has led less; of equals to the first by name. So it is never both, nor neither."""
+@pytest.mark.parametrize(("sender", "yields"), [("a", True), ("c", False)])
+def test_exactly_one_of_two_concurrent_pre_candidates_yields(sender: str, yields: bool) -> None:
+    """The node that has led less often is preferred, and names break ties."""
     raft = core("b", 5)
     raft.tick(raft.next_deadline)
     raft.ready()
     raft.step(sender, request(raft, sender, 1, trial=True), T0)
-    assert granted(raft) == [gives_way]
+    assert granted(raft) == [yields]
 
 
-def test_a_trial_that_is_lost_stands_in_nobodys_way() -> None:
-    """One whose log lags tries more often than the only one that can win, which led last."""
+def test_node_that_lost_its_pre_vote_grants_pre_vote_to_others() -> None:
+    """A node with a stale log campaigns more often than the last leader, which is the only node that can win."""
     raft = core("a", 2, entries(1))
     raft.tick(raft.next_deadline)
     raft.step("b", RequestVoteReply(1, True, False), T0)
@@ -275,8 +275,8 @@ def test_a_trial_that_is_lost_stands_in_nobodys_way() -> None:
     assert granted(raft) == [True]
 
 
-def test_who_took_a_vote_and_does_not_lead_gets_no_next_one_for_a_while() -> None:
-    """Else one member could take all elections, and never lead."""
+def test_candidate_that_got_vote_but_never_led_is_in_cooldown() -> None:
+    """Otherwise one member could win every election and never act as leader."""
     raft = core("a", 5)
     raft.step("b", request(raft, "b", 1), T0)
     for sender, seconds, allowed in [
@@ -289,8 +289,8 @@ def test_who_took_a_vote_and_does_not_lead_gets_no_next_one_for_a_while() -> Non
         assert granted(raft) == [allowed]
 
 
-def test_who_has_not_given_its_vote_is_asked_again_at_growing_intervals() -> None:
-    """Datagrams get lost; and who refused a trial because it heard the leader may hear it no more."""
+def test_candidate_retransmits_vote_requests_with_backoff() -> None:
+    """Messages get lost, and a node that rejected a pre-vote because of the leader's lease may grant it later."""
     raft = core("a", 5)
     raft.tick(raft.next_deadline)
     again = raft.next_deadline
@@ -301,13 +301,13 @@ def test_who_has_not_given_its_vote_is_asked_again_at_growing_intervals() -> Non
     assert [to for to, _ in raft.ready().messages] == ["b", "d", "e"]
     assert raft.next_deadline - again == pytest.approx(2 * Consensus().heartbeat_interval_s)
     grant(raft, "b")
-    assert raft.term == 1, "the trial is won"
+    assert raft.term == 1, "the pre-vote is won"
 
 
 # --- terms and leaders ------------------------------------------------------------------------------------------------
 
 
-def test_no_claim_of_a_later_term_moves_a_node_without_a_quorums_signatures() -> None:
+def test_term_does_not_advance_without_quorum_certificate() -> None:
     bench = Bench(5, guarded=True)
     b = bench.nodes["b"]
     trial, votes = (Vote(kind, b.voters.key, GENESIS, 9, "e") for kind in ("trial", "vote"))
@@ -326,7 +326,7 @@ def test_no_claim_of_a_later_term_moves_a_node_without_a_quorums_signatures() ->
     assert (b.term, b.leader) == (9, "e")
 
 
-def test_a_cut_off_node_disturbs_nobody_when_it_comes_back() -> None:
+def test_rejoining_partitioned_node_does_not_disrupt_leader() -> None:
     """Thesis, 9.6 and 4.2.3."""
     bench = Bench(3)
     bench.stand("a")
@@ -338,8 +338,8 @@ def test_a_cut_off_node_disturbs_nobody_when_it_comes_back() -> None:
     assert {raft.leader for raft in bench.nodes.values()} == {"a"}
 
 
-def test_a_later_term_does_not_depose_a_leader_that_is_heard() -> None:
-    """Unless it hands over (thesis, 4.2.3)."""
+def test_vote_request_for_later_term_is_ignored_during_leader_lease() -> None:
+    """Except during a leadership transfer (thesis, 4.2.3)."""
     bench = led(3)
     b = bench.nodes["b"]
     b.step("c", request(b, "c", 2), bench.now)
@@ -349,10 +349,10 @@ def test_a_later_term_does_not_depose_a_leader_that_is_heard() -> None:
     assert (b.term, b.leader) == (2, None)
 
 
-@pytest.mark.parametrize(("guarded", "down"), [(False, "cde"), (True, "de")])
-def test_a_leader_without_its_quorum_steps_down_within_a_timeout(guarded: bool, down: str) -> None:
+@pytest.mark.parametrize(("bft_mode", "down"), [(False, "cde"), (True, "de")])
+def test_leader_without_quorum_steps_down_within_election_timeout(bft_mode: bool, down: str) -> None:
     """CheckQuorum: thesis, 6.2."""
-    bench = Bench(5, guarded=guarded)
+    bench = Bench(5, guarded=bft_mode)
     bench.stand("a")
     bench.pass_time(1.0)
     bench.down = set(down)
@@ -361,9 +361,9 @@ def test_a_leader_without_its_quorum_steps_down_within_a_timeout(guarded: bool, 
     assert bench.nodes["a"].propose(b"x", bench.now) is None
 
 
-@pytest.mark.parametrize(("guarded", "down"), [(False, "de"), (True, "e")])
-def test_a_leader_keeps_leading_with_a_bare_quorum(guarded: bool, down: str) -> None:
-    bench = Bench(5, guarded=guarded)
+@pytest.mark.parametrize(("bft_mode", "down"), [(False, "de"), (True, "e")])
+def test_leader_keeps_leading_with_minimal_quorum(bft_mode: bool, down: str) -> None:
+    bench = Bench(5, guarded=bft_mode)
     bench.stand("a")
     bench.down = set(down)
     bench.pass_time(10 * TIMEOUT)
@@ -372,8 +372,8 @@ def test_a_leader_keeps_leading_with_a_bare_quorum(guarded: bool, down: str) -> 
     assert bench.data("a") == [b"x"]
 
 
-def test_who_is_elected_brings_back_what_was_proven() -> None:
-    """A later leader, whose voters did not know of it, may have put other entries in its place."""
+def test_new_leader_restores_prepared_entries() -> None:
+    """A later leader, whose voters did not know of them, may have overwritten them."""
     raft, proof = follower_with_proof()
     follow(raft, "c", 2, LATE)
     raft.step("c", appended(raft, Entry(1, 2, "leads", b"c")), LATE)
@@ -385,14 +385,14 @@ def test_who_is_elected_brings_back_what_was_proven() -> None:
     assert raft.log.matches(proof.claim.mark)
 
 
-def test_the_node_that_led_last_waits_longer() -> None:
+def test_previous_leader_has_longer_election_timeout() -> None:
     bench = led(3)
     a = bench.nodes["a"]
     follow(a, "b", 2, bench.now)
     assert a.next_deadline >= bench.now + 1.5 * TIMEOUT
 
 
-def test_roles_are_told_as_they_change() -> None:
+def test_role_changes_are_reported_in_order() -> None:
     """Figure 4."""
     bench = Bench(3)
     bench.stand("a")
@@ -404,12 +404,12 @@ def test_roles_are_told_as_they_change() -> None:
     ("entry", "after", "reason"),
     [
         (Entry(3, 2, "leads", b"a"), 2, "later term"),
-        (Entry(2, 1, "data", b"x"), 2, "follow"),
-        (Entry(2, 1, "data", b"x"), 1, "in the place of others"),
-        (Entry(3, 1, "members", b"x"), 2, "holds none"),
+        (Entry(2, 1, "data", b"x"), 2, "out of sequence"),
+        (Entry(2, 1, "data", b"x"), 1, "overwrite committed"),
+        (Entry(3, 1, "members", b"x"), 2, "malformed membership"),
     ],
 )
-def test_a_leader_that_sends_what_no_correct_one_does_is_left(entry: Entry, after: int, reason: str) -> None:
+def test_follower_abandons_leader_that_sends_invalid_entries(entry: Entry, after: int, reason: str) -> None:
     bench = led(3)
     b = bench.nodes["b"]
     message = appended(b, entry, after=after)
@@ -418,13 +418,13 @@ def test_a_leader_that_sends_what_no_correct_one_does_is_left(entry: Entry, afte
     assert (b.leader, b.log.last_index) == (None, 2)
 
 
-def test_state_that_contradicts_itself_is_refused() -> None:
+def test_commit_index_beyond_log_is_rejected_at_start() -> None:
     with pytest.raises(ValueError, match="committed"):
         core("a", 3, entries(1), HardState(1, commit=2))
 
 
-def test_a_snapshot_that_comes_late_brings_no_later_term_than_the_nodes_own() -> None:
-    """The leader that offered it has led again since, and sends its latest one."""
+def test_late_snapshot_does_not_put_log_ahead_of_nodes_term() -> None:
+    """The leader that offered the snapshot has since been reelected, and sends its latest one."""
     bench = led(3)
     bench.down = {"c"}
     for leader, heir in ("ab", "ba"):
@@ -439,20 +439,20 @@ def test_a_snapshot_that_comes_late_brings_no_later_term_than_the_nodes_own() ->
     assert bench.disks["c"].end[0] <= bench.disks["c"].state.term
 
 
-def test_those_that_lose_touch_with_the_leader_stand_soon_and_one_after_another() -> None:
+def test_followers_campaign_early_and_staggered_when_leader_disconnects() -> None:
     bench = led(5)
     followers = [bench.nodes[name] for name in "bcde"]
     for follower in followers:
         before = election_due(follower)
         follower.on_peer_disconnected("b" if follower is not bench.nodes["b"] else "c", bench.now)
-        assert election_due(follower) == before, "it was another follower"
+        assert election_due(follower) == before, "only another follower disconnected"
         follower.on_peer_disconnected("a", bench.now)
     waits = [(election_due(follower) - bench.now) / TIMEOUT for follower in followers]
     assert waits[0] >= DISCONNECT_GRACE_TIMEOUTS
     assert waits[-1] < 1.0
     assert min(later - earlier for earlier, later in itertools.pairwise(waits)) >= STAGGER_TIMEOUTS / 2
     followers[0].on_peer_connected("a", bench.now)
-    assert election_due(followers[0]) >= bench.now + TIMEOUT, "only the network had a fault"
+    assert election_due(followers[0]) >= bench.now + TIMEOUT, "the leader has reconnected"
 
 
 # --- a node whose term is later than its leader's ---------------------------------------------------------------------
@@ -469,7 +469,7 @@ def late_from_0_1(term: int, voted_for: str | None) -> Bench:
 
 @pytest.mark.parametrize("voted_for", [None, "c"])
 @pytest.mark.parametrize("term", [5, 900])
-def test_a_node_with_a_later_term_of_version_0_1_signs_for_the_leader(term: int, voted_for: str | None) -> None:
+def test_node_with_higher_term_from_version_0_1_signs_for_leader(term: int, voted_for: str | None) -> None:
     bench = late_from_0_1(term, voted_for)
     bench.down = {"b"}
     bench.pass_time(2 * HEARTBEAT)
@@ -478,7 +478,7 @@ def test_a_node_with_a_later_term_of_version_0_1_signs_for_the_leader(term: int,
 
 
 @pytest.mark.parametrize(("term", "voted_for"), [(5, None), (900, "c"), (7, "a")])
-def test_a_node_with_a_later_term_of_version_0_1_helps_to_elect_a_leader(term: int, voted_for: str | None) -> None:
+def test_node_with_higher_term_from_version_0_1_helps_elect_leader(term: int, voted_for: str | None) -> None:
     bench = late_from_0_1(term, voted_for)
     bench.down = {"a"}
     bench.pass_time(30 * TIMEOUT)
@@ -488,7 +488,7 @@ def test_a_node_with_a_later_term_of_version_0_1_helps_to_elect_a_leader(term: i
 
 
 @pytest.mark.parametrize("stored_by_0_2", [False, True])
-def test_a_term_of_version_0_1_is_kept_once_the_node_has_signed_a_vote_in_it(stored_by_0_2: bool) -> None:
+def test_term_from_version_0_1_is_kept_once_node_has_signed_vote_in_it(stored_by_0_2: bool) -> None:
     raft = core("c", 3, state=HardState(9, "b" if stored_by_0_2 else None))
     if not stored_by_0_2:
         raft.step("b", request(raft, "b", 9), T0)
@@ -497,7 +497,7 @@ def test_a_term_of_version_0_1_is_kept_once_the_node_has_signed_a_vote_in_it(sto
     assert raft.is_ahead
 
 
-def test_a_node_that_campaigned_in_vain_gets_an_election_and_signs_again() -> None:
+def test_node_ahead_after_failed_campaign_triggers_election_and_signs_again() -> None:
     bench = led(3)
     disk = bench.disks["c"]
     risen = signed(Vote("trial", bench.nodes["c"].voters.key, GENESIS, 2, "c"), "b", "c")
@@ -510,7 +510,7 @@ def test_a_node_that_campaigned_in_vain_gets_an_election_and_signs_again() -> No
     assert bench.data("c") == [b"x"]
 
 
-def test_a_leader_starts_one_transfer_a_term_for_a_later_certificate_and_none_for_a_forged_one() -> None:
+def test_valid_later_pre_vote_qc_triggers_one_leadership_transfer_per_term() -> None:
     bench = led(3)
     a = bench.nodes["a"]
     bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)

@@ -1,4 +1,4 @@
-"""More members lie than the cluster bears: what they have signed then names them."""
+"""Equivocation detection: if more nodes are Byzantine than tolerated, their conflicting signatures identify them."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.unit.raft.harness import T0, appended, core, follow, request, signed
 LEADS = Entry(1, 1, "leads", b"b")
 
 
-def test_two_histories_name_who_signed_both() -> None:
+def test_conflicting_commit_qcs_identify_nodes_that_signed_both() -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, LEADS, Entry(2, 1, "data", b"one")), T0)
@@ -19,7 +19,7 @@ def test_two_histories_name_who_signed_both() -> None:
     raft.step("b", signed(first, *"abc"), T0)
     assert raft.log.commit == 2
     raft.step("d", signed(first, *"abd"), T0)
-    raft.step("d", QuorumCertificate(second, signed(first, *"bcd").signatures), T0)  # nobody has signed that
+    raft.step("d", QuorumCertificate(second, signed(first, *"bcd").signatures), T0)  # invalid signatures
     assert not raft.equivocations
     for _ in range(2):
         raft.step("d", signed(second, *"bcd"), T0)
@@ -27,7 +27,7 @@ def test_two_histories_name_who_signed_both() -> None:
         assert found.nodes == {"b", "c"}
 
 
-def test_a_candidate_that_shows_another_history_names_them_too() -> None:
+def test_conflicting_qc_in_vote_request_identifies_equivocators() -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
     raft.step("b", appended(raft, LEADS), T0)
@@ -37,9 +37,9 @@ def test_a_candidate_that_shows_another_history_names_them_too() -> None:
     assert [found.nodes for found in raft.equivocations] == [{"b", "c"}]
 
 
-@pytest.mark.parametrize(("node", "found"), [("d", [{"b", "c"}]), ("b", [])])
-def test_votes_for_two_in_one_term(node: str, found: list[set[str]]) -> None:
+@pytest.mark.parametrize(("node", "expected"), [("d", [{"b", "c"}]), ("b", [])])
+def test_two_election_qcs_in_one_term_identify_double_voters(node: str, expected: list[set[str]]) -> None:
     raft = core("a", 4)
     follow(raft, "b", 1)
     raft.step(node, signed(Vote("vote", raft.voters.key, GENESIS, 1, node), *"bcd"), T0)
-    assert [each.nodes & {"b", "c"} for each in raft.equivocations] == found
+    assert [each.nodes & {"b", "c"} for each in raft.equivocations] == expected

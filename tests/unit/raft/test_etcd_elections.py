@@ -1,18 +1,19 @@
-"""Elections, after the list of etcd's ``raft_test.go`` (and ``testdata``); PreVote and CheckQuorum are always on here.
+"""Election tests adapted from etcd's ``raft_test.go`` and ``testdata``. PreVote and CheckQuorum are always on here.
 
-Elsewhere: what cites the paper (``test_paper``); ``TestSingleNodeCandidate``, ``TestLeaderStepdownWhenQuorumActive``
-and ``...Lost`` (``test_elections``); ``TestLearnerElectionTimeout``, ``TestLearnerPromotion`` (``test_membership``).
+Covered elsewhere: tests that cite the paper (``test_paper``); ``TestSingleNodeCandidate``,
+``TestLeaderStepdownWhenQuorumActive`` and ``...Lost`` (``test_elections``); ``TestLearnerElectionTimeout``,
+``TestLearnerPromotion`` (``test_membership``).
 
-No meaning here:
+Not applicable:
 
 - ``TestDuelingCandidates``, ``TestDisruptiveFollower``, ``TestPreVoteMigration*``: PreVote can't be turned off.
-- ``TestCandidateSelfVote*``, ``TestLeaderMsgAppSelfAck*``: a node sends itself nothing; its own vote and entry count at
-  once, since nothing that follows from them is sent before they are durable (``Ready``).
-- ``TestStateTransition``: roles are not a table that tests can call; each change is reached by messages.
-- ``TestPastElectionTimeout``: ticks; the spread of the timeouts is in ``test_paper``.
-- ``TestRecvMsgBeat``: no such message; only a leader has heartbeats to send (``test_replication``, keep-alives).
-- ``forget_leader*.txt``: nothing tells a follower to forget its leader.
-- ``campaign_now_lease.txt``: nobody but the leader can have a node stand (``test_handover``).
+- ``TestCandidateSelfVote*``, ``TestLeaderMsgAppSelfAck*``: a node sends no messages to itself. Its own vote and entries
+  count immediately, because no message that depends on them is sent before they are durable (``Ready``).
+- ``TestStateTransition``: tests can't call role transitions directly; each is reached through messages.
+- ``TestPastElectionTimeout``: there is no tick counter; ``test_paper`` checks the distribution of timeouts.
+- ``TestRecvMsgBeat``: no such message; only a leader sends heartbeats (``test_replication``, keep-alives).
+- ``forget_leader*.txt``: no message tells a follower to forget its leader.
+- ``campaign_now_lease.txt``: only the leader can make a node campaign (``test_leadership_transfer``).
 """
 
 import msgspec
@@ -59,23 +60,23 @@ def answers(raft: Raft) -> list[bool]:
     ],
 )
 def test_leader_election(size: int, down: str, role: Role, term: Term) -> None:
-    """etcd ``TestLeaderElection``, ``TestLeaderElectionPreVote``: one that fails costs no term."""
+    """etcd ``TestLeaderElection``, ``TestLeaderElectionPreVote``: a failed pre-vote does not increase the term."""
     bench = Bench(size)
     bench.down = set(down)
     bench.stand("a")
     assert (bench.nodes["a"].role, bench.nodes["a"].term) == (role, term)
 
 
-def test_leader_election_against_longer_logs() -> None:
-    """etcd ``TestLeaderElection``, its last case: three logs are further, so the answers are refusals."""
+def test_candidate_loses_election_against_more_up_to_date_logs() -> None:
+    """etcd ``TestLeaderElection``, last case: three logs are more up to date, so their nodes reject the request."""
     bench = Bench(5, {"b": entries(1), "c": entries(1), "d": entries(1, 1)})
     bench.stand("a")
     bench.stand("a")
     assert (bench.nodes["a"].role, bench.leaders()) == (Role.FOLLOWER, set())
 
 
-def test_leader_cycle() -> None:
-    """etcd ``TestLeaderCycle``, ``TestLeaderCyclePreVote``: each can be elected, and not only from a clean slate."""
+def test_each_node_can_be_elected_in_turn() -> None:
+    """etcd ``TestLeaderCycle``, ``TestLeaderCyclePreVote``: elections also work after earlier terms."""
     bench = led(3)
     for former, name in ("ab", "bc", "ca"):
         bench.down = {former}
@@ -90,7 +91,7 @@ def test_leader_cycle() -> None:
 def test_leader_election_overwrite_newer_logs() -> None:
     """etcd ``TestLeaderElectionOverwriteNewerLogs``: the winner's entries are of a lower term than those it replaces.
 
-    a won term 1 and reached only b; c won term 2 with d and e, and reached nobody.
+    a won term 1 and replicated only to b; c won term 2 with d and e, and replicated nothing.
     """
     voted = {"d": HardState(2, "c"), "e": HardState(2, "c")}
     bench = Bench(5, {"a": entries(1), "b": entries(1), "c": entries(2)}, voted)
@@ -102,50 +103,50 @@ def test_leader_election_overwrite_newer_logs() -> None:
 
 
 @pytest.mark.parametrize("state", ["follower", "pre-candidate", "candidate", "leader"])
-@pytest.mark.parametrize("trial", [False, True])
-def test_vote_from_any_state(state: str, trial: bool) -> None:
+@pytest.mark.parametrize("pre_vote", [False, True])
+def test_vote_from_any_state(state: str, pre_vote: bool) -> None:
     """etcd ``TestVoteFromAnyState``, ``TestPreVoteFromAnyState``: once the leader, if any, has lost its majority."""
     raft = in_state(state)
     role, term = raft.role, raft.term
-    raft.step("b", request(raft, "b", term + 1, trial=trial, end=(term + 1, 42)), Monotonic(2 * TIMEOUT))
+    raft.step("b", request(raft, "b", term + 1, trial=pre_vote, end=(term + 1, 42)), Monotonic(2 * TIMEOUT))
     assert answers(raft) == [True]
-    assert (raft.role, raft.term) == ((role, term) if trial else (Role.FOLLOWER, term + 1))
+    assert (raft.role, raft.term) == ((role, term) if pre_vote else (Role.FOLLOWER, term + 1))
 
 
-@pytest.mark.parametrize("trial", [False, True])
+@pytest.mark.parametrize("pre_vote", [False, True])
 @pytest.mark.parametrize("last_index", [0, 1, 2, 3])
 @pytest.mark.parametrize("last_term", [0, 1, 2, 3])
-def test_recv_msg_vote(trial: bool, last_index: int, last_term: Term) -> None:
+def test_vote_is_granted_only_to_up_to_date_log(pre_vote: bool, last_index: int, last_term: Term) -> None:
     """etcd ``TestRecvMsgVote``, ``TestRecvMsgPreVote``: against a log that ends with entry 2 of term 2."""
     raft = core("a", 3, entries(2, 2))
-    raft.step("b", request(raft, "b", 4, trial=trial, end=(last_term, last_index)), T0)
+    raft.step("b", request(raft, "b", 4, trial=pre_vote, end=(last_term, last_index)), T0)
     assert answers(raft) == [last_term > 2 or (last_term == 2 and last_index >= 2)]
 
 
-@pytest.mark.parametrize("asked", ["leader", "candidate", "voted for c"])
-def test_recv_msg_vote_with_its_own_vote_given(asked: str) -> None:
-    """etcd ``TestRecvMsgVote``: whoever stands or leads has voted for itself."""
-    raft = core("a", 3, (), HardState(1, "c")) if asked == "voted for c" else in_state(asked)
+@pytest.mark.parametrize("state", ["leader", "candidate", "voted for c"])
+def test_vote_is_rejected_if_node_already_voted_in_term(state: str) -> None:
+    """etcd ``TestRecvMsgVote``: a candidate or leader has voted for itself."""
+    raft = core("a", 3, (), HardState(1, "c")) if state == "voted for c" else in_state(state)
     raft.step("b", request(raft, "b", 1, end=(1, 9)), Monotonic(2 * TIMEOUT))
     assert answers(raft) == [False]
 
 
 @pytest.mark.parametrize("state", ["follower", "candidate", "leader"])
-@pytest.mark.parametrize("what", ["vote", "lead"])
-def test_all_server_stepdown(state: str, what: str) -> None:
-    """etcd ``TestAllServerStepdown``: a later term makes everybody a follower of it, if a quorum has signed it."""
+@pytest.mark.parametrize("event", ["vote", "lead"])
+def test_every_role_steps_down_on_certified_higher_term(state: str, event: str) -> None:
+    """etcd ``TestAllServerStepdown``; here the term needs a QC."""
     raft = in_state(state)
     length = raft.log.last_index
-    if what == "lead":
+    if event == "lead":
         follow(raft, "b", 3)
     else:
         raft.step("b", request(raft, "b", 3, end=(3, 3)), Monotonic(2 * TIMEOUT))
     assert (raft.role, raft.term, raft.log.last_index) == (Role.FOLLOWER, 3, length)
-    assert raft.leader == ("b" if what == "lead" else None)
+    assert raft.leader == ("b" if event == "lead" else None)
 
 
 def test_dueling_pre_candidates() -> None:
-    """etcd ``TestDuelingPreCandidates``: one that can't reach the leader asks, is refused, and disturbs nobody."""
+    """etcd ``TestDuelingPreCandidates``: a node that can't reach the leader loses its pre-vote without disruption."""
     bench = Bench(3)
     bench.cut("a", "c")
     bench.stand("a")
@@ -158,7 +159,7 @@ def test_dueling_pre_candidates() -> None:
     assert (bench.leaders(), bench.nodes["c"].leader) == ({"a"}, "a")
 
 
-def test_candidate_concede() -> None:
+def test_candidate_concedes_to_elected_leader() -> None:
     """etcd ``TestCandidateConcede``."""
     bench = Bench(3)
     bench.down = {"a"}
@@ -172,7 +173,7 @@ def test_candidate_concede() -> None:
 
 
 @pytest.mark.parametrize("new", [(), tuple(entries(1))])
-def test_candidate_reset_term(new: tuple[Entry, ...]) -> None:
+def test_candidate_adopts_term_of_new_leader(new: tuple[Entry, ...]) -> None:
     """etcd ``TestCandidateResetTermMsgHeartbeat``, ``...MsgApp``."""
     raft = candidate(3)
     follow(raft, "b", 4)
@@ -180,14 +181,14 @@ def test_candidate_reset_term(new: tuple[Entry, ...]) -> None:
     assert (raft.role, raft.term, raft.leader, raft.log.last_index) == (Role.FOLLOWER, 4, "b", len(new))
 
 
-def test_leader_superseding_with_check_quorum() -> None:
-    """etcd ``TestLeaderSupersedingWithCheckQuorum``: only once the others hear the leader no more."""
+def test_leader_is_superseded_only_after_its_lease_expires() -> None:
+    """etcd ``TestLeaderSupersedingWithCheckQuorum``."""
     bench = led(3)
     bench.cut("a", "c")
     bench.pass_time(TIMEOUT)
     bench.nodes["c"].tick(Monotonic(bench.nodes["c"].next_deadline))
     bench.settle()
-    assert bench.leaders() == {"a"}, "b hears it, and refuses"
+    assert bench.leaders() == {"a"}, "b still hears the leader, and rejects the pre-vote"
     bench.down = {"a"}
     bench.now = Monotonic(bench.now + TIMEOUT)
     bench.stand("c")
@@ -195,9 +196,9 @@ def test_leader_superseding_with_check_quorum() -> None:
 
 
 def test_free_stuck_candidate_with_check_quorum() -> None:
-    """etcd ``TestFreeStuckCandidateWithCheckQuorum``: one of a later term reads along, and gets a new election.
+    """etcd ``TestFreeStuckCandidateWithCheckQuorum``: a node in a later term replicates, and gets a new election.
 
-    With PreVote that state arises only from a race (its pre-vote was won, the vote was not); it must still be left.
+    With PreVote this state arises only if a node wins the pre-vote but not the election. It must still recover.
     """
     bench = led(3)
     c, stuck = bench.nodes["c"], bench.disks["c"]
@@ -216,8 +217,8 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     assert bench.nodes[leader].term > 2
 
 
-def test_disruptive_follower_pre_vote() -> None:
-    """etcd ``TestDisruptiveFollowerPreVote``: a delayed heartbeat to one that asks does not depose its sender."""
+def test_delayed_heartbeat_to_pre_candidate_does_not_depose_leader() -> None:
+    """etcd ``TestDisruptiveFollowerPreVote``."""
     bench = led(3)
     bench.down = {"c"}
     bench.propose("a", b"1", b"2", b"3")
@@ -231,7 +232,7 @@ def test_disruptive_follower_pre_vote() -> None:
 
 
 def test_node_with_smaller_term_can_complete_election() -> None:
-    """etcd ``TestNodeWithSmallerTermCanCompleteElection``: one that was cut off comes back as the leader goes."""
+    """etcd ``TestNodeWithSmallerTermCanCompleteElection``: a partitioned node returns as the leader fails."""
     bench = Bench(3)
     bench.cut("c", "a", "b")
     bench.stand("a")
@@ -243,12 +244,12 @@ def test_node_with_smaller_term_can_complete_election() -> None:
     bench.cuts.clear()
     bench.down = {"b"}
     bench.pass_time(4 * TIMEOUT)
-    assert bench.leaders() == {"b", "a"}, "c lacks what is committed"
+    assert bench.leaders() == {"b", "a"}, "c lacks committed entries"
     assert bench.nodes["a"].is_established_leader
 
 
 def test_pre_vote_with_split_vote() -> None:
-    """etcd ``TestPreVoteWithSplitVote``: the next round ends what a split vote left open."""
+    """etcd ``TestPreVoteWithSplitVote``: the next election resolves a split vote."""
     bench = led(3)
     bench.down = {"a"}
     b, c = bench.nodes["b"], bench.nodes["c"]
@@ -263,34 +264,34 @@ def test_pre_vote_with_split_vote() -> None:
 
 
 def test_pre_vote_with_check_quorum() -> None:
-    """etcd ``TestPreVoteWithCheckQuorum``: having asked, a node takes the former leader's silence for granted."""
+    """etcd ``TestPreVoteWithCheckQuorum``: a node that has started a pre-vote stops honouring the leader's lease."""
     bench = led(3)
     bench.down = {"a"}
     b, c = bench.nodes["b"], bench.nodes["c"]
     c.tick(c.next_deadline)
     bench.settle()
-    assert c.role is not Role.LEADER, "b heard a lately"
+    assert c.role is not Role.LEADER, "b has heard from a recently"
     b.tick(b.next_deadline)
     bench.settle()
     assert b.role is Role.LEADER
 
 
-@pytest.mark.parametrize(("voters", "may"), [("a", True), ("abc", True), ("bc", False)])
-def test_promotable(voters: str, may: bool) -> None:
+@pytest.mark.parametrize(("voters", "is_voter"), [("a", True), ("abc", True), ("bc", False)])
+def test_only_voters_campaign(voters: str, is_voter: bool) -> None:
     """etcd ``TestPromotable``, ``TestNonPromotableVoterWithCheckQuorum``."""
     log = [Entry(1, 1, "members", encode_membership(Membership(dict.fromkeys(voters, ""))))]
     raft = core("a", 0, log, HardState(1, commit=1))
-    assert (raft.next_deadline < float("inf")) == may
+    assert (raft.next_deadline < float("inf")) == is_voter
     raft.tick(Monotonic(99.0))
-    assert (raft.role is not Role.FOLLOWER) == may
-    if not may:
-        follow(raft, "b", 2)  # like any other
+    assert (raft.role is not Role.FOLLOWER) == is_voter
+    if not is_voter:
+        follow(raft, "b", 2)  # a non-voter still follows a leader
 
 
 def test_learner_can_vote() -> None:
-    """etcd ``TestLearnerCanVote``, ``campaign_learner_must_vote.txt``: it may be a voter and not know it yet.
+    """etcd ``TestLearnerCanVote``, ``campaign_learner_must_vote.txt``: it may not know of its promotion yet.
 
-    Whoever needs its vote shows it.
+    A candidate that needs its vote sends it the certified change.
     """
     bench = led(1)
     bench.join("b")
@@ -306,8 +307,8 @@ def test_learner_can_vote() -> None:
     assert bench.leaders()
 
 
-def test_learner_campaign() -> None:
-    """etcd ``TestLearnerCampaign``: neither by time nor when it is told to."""
+def test_learner_never_campaigns() -> None:
+    """etcd ``TestLearnerCampaign``: neither on a timeout nor on ``TimeoutNow``."""
     raft = core("b", 0, [Entry(1, 1, "members", encode_membership(Membership({"a": ""}, {"b": ""})))])
     follow(raft, "a", 2)
     raft.step("a", TimeoutNow(2, "b"), T0)
@@ -315,7 +316,7 @@ def test_learner_campaign() -> None:
     assert (raft.role, raft.term) == (Role.FOLLOWER, 2)
 
 
-def test_campaign_while_leader() -> None:
+def test_leader_does_not_campaign() -> None:
     """etcd ``TestCampaignWhileLeader``, ``TestPreCampaignWhileLeader``."""
     raft = core("a", 1)
     for seconds in (0.0, 1.0, 50.0):
@@ -323,8 +324,8 @@ def test_campaign_while_leader() -> None:
         assert (raft.role, raft.term) == (Role.LEADER, 1)
 
 
-def test_old_messages() -> None:
-    """etcd ``TestOldMessages``: a former leader that goes on where it stopped changes nothing."""
+def test_messages_from_former_leader_are_ignored() -> None:
+    """etcd ``TestOldMessages``."""
     bench = led(3)
     for former, name in ("ab", "ba"):
         assert bench.nodes[former].transfer_leadership(bench.now, name)

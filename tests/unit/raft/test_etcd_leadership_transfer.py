@@ -1,17 +1,17 @@
-"""Transfers and members, after the list of etcd's ``raft_test.go`` (and ``testdata``).
+"""Leadership transfer and membership tests adapted from etcd's ``raft_test.go`` and ``testdata``.
 
-Elsewhere: ``TestLeaderTransferToUpToDateNode``, ``...WithCheckQuorum``, ``...ToSelf``, ``...ToNonExistingNode``,
-``...Timeout``, ``...IgnoreProposal``, ``...SecondTransferToAnotherNode`` (refused here; all in ``test_handover``);
-``TestStepConfig``, ``TestStepIgnoreConfig``, ``TestAddNode``, ``TestAddLearner``, ``TestRemoveNode``,
-``confchange_v1_*.txt`` (``test_membership``).
+Covered elsewhere: ``TestLeaderTransferToUpToDateNode``, ``...WithCheckQuorum``, ``...ToSelf``,
+``...ToNonExistingNode``, ``...Timeout``, ``...IgnoreProposal``, ``...SecondTransferToAnotherNode`` (rejected here; all
+in ``test_leadership_transfer``); ``TestStepConfig``, ``TestStepIgnoreConfig``, ``TestAddNode``, ``TestAddLearner``,
+``TestRemoveNode``, ``confchange_v1_*.txt`` (``test_membership``).
 
-No meaning here:
+Not applicable:
 
-- ``TestLeaderTransferToUpToDateNodeFromFollower``: who asks goes to the leader.
-- ``TestLeaderTransferBack``: a transfer that began ends by itself, after an election timeout at most.
-- ``TestLeaderTransferDemoteNode``, ``TestLeaderTransferRemoveNode``: no member changes while a transfer is under way.
-- ``TestReadOnly*``, ``TestRaftFreesReadOnlyMem``: consensus answers no reads.
-- ``TestConfChange*CheckBeforeCampaign``: a membership counts once it is committed, applied or not.
+- ``TestLeaderTransferToUpToDateNodeFromFollower``: followers don't forward; callers contact the leader.
+- ``TestLeaderTransferBack``: a transfer can't be cancelled, and ends within an election timeout.
+- ``TestLeaderTransferDemoteNode``, ``TestLeaderTransferRemoveNode``: no membership changes during a transfer.
+- ``TestReadOnly*``, ``TestRaftFreesReadOnlyMem``: consensus serves no reads.
+- ``TestConfChange*CheckBeforeCampaign``: a membership takes effect when it is committed, applied or not.
 - ``confchange_v2_*.txt``, ``confchange_disable_validation.txt``: no joint consensus.
 """
 
@@ -43,7 +43,7 @@ def test_leader_transfer_to_slow_follower() -> None:
 
 
 def test_leader_transfer_after_snapshot() -> None:
-    """etcd ``TestLeaderTransferAfterSnapshot``: even if that takes a snapshot."""
+    """etcd ``TestLeaderTransferAfterSnapshot``: the transferee catches up from a snapshot first."""
     bench = led(3)
     bench.down = {"c"}
     bench.propose("a", *[b"%d" % number for number in range(20)])
@@ -56,7 +56,7 @@ def test_leader_transfer_after_snapshot() -> None:
     assert (bench.leaders(), bench.nodes["c"].is_established_leader) == ({"c"}, True)
 
 
-def test_leader_transfer_receive_higher_term_vote() -> None:
+def test_leader_transfer_is_aborted_by_higher_term() -> None:
     """etcd ``TestLeaderTransferReceiveHigherTermVote``: a transfer ends with the term."""
     bench = led(3)
     bench.lost = lambda _sender, _to, message: isinstance(message, TimeoutNow)
@@ -68,11 +68,11 @@ def test_leader_transfer_receive_higher_term_vote() -> None:
     bench.lost = lambda _sender, _to, _message: False
     bench.nodes["c"].transfer_leadership(bench.now, "a")
     bench.settle()
-    assert bench.nodes["a"].propose(b"x", bench.now) is not None, "and is not there in the next"
+    assert bench.nodes["a"].propose(b"x", bench.now) is not None, "the transfer does not carry over to a later term"
 
 
-def test_leader_transfer_second_transfer_to_same_node() -> None:
-    """etcd ``TestLeaderTransferSecondTransferToSameNode``: asking again does not make it last longer."""
+def test_repeated_transfer_request_does_not_extend_timeout() -> None:
+    """etcd ``TestLeaderTransferSecondTransferToSameNode``."""
     bench = led(3)
     bench.down = {"c"}
     a, start = bench.nodes["a"], bench.now
@@ -83,8 +83,8 @@ def test_leader_transfer_second_transfer_to_same_node() -> None:
     assert a.propose(b"x", bench.now) is not None
 
 
-def test_transfer_non_member() -> None:
-    """etcd ``TestTransferNonMember``: one that was removed does not stand, whoever votes for it."""
+def test_non_member_ignores_timeout_now() -> None:
+    """etcd ``TestTransferNonMember``: a removed node does not campaign, even if it is sent votes."""
     raft = core("a", 0, [Entry(1, 1, "members", encode_membership(membership.make_membership("bcd")))])
     follow(raft, "b", 2)
     raft.step("b", TimeoutNow(2, "a"), T0)
@@ -97,12 +97,12 @@ def test_transfer_non_member() -> None:
 
 @pytest.mark.parametrize("pending", [False, True])
 def test_new_leader_pending_config(pending: bool) -> None:
-    """etcd ``TestNewLeaderPendingConfig``: a change that a former leader left open is the one that is under way."""
+    """etcd ``TestNewLeaderPendingConfig``: a new leader commits an inherited change before it accepts another."""
     log = [Entry(1, 1, "members", encode_membership(members(3))), Entry(2, 1, "data", b"")]
     if pending:
         log[1] = Entry(2, 1, "members", encode_membership(Membership(members(3).voters, {"d": ""})))
     raft = leading(3, log)
-    with pytest.raises(OperatorError, match="only just began"):
+    with pytest.raises(OperatorError, match="only just elected"):
         raft.remove_member("b", T0)
     accept(raft, "b")
     raft.remove_member("c", T0)
@@ -110,7 +110,7 @@ def test_new_leader_pending_config(pending: bool) -> None:
 
 
 def test_add_node_check_quorum() -> None:
-    """etcd ``TestAddNodeCheckQuorum``: a new voter costs no majority at once; a dead one does."""
+    """etcd ``TestAddNodeCheckQuorum``: adding a voter does not depose the leader; losing that voter does."""
     bench = led(1)
     bench.pass_time(10 * TIMEOUT)
     bench.join("b")
@@ -124,19 +124,19 @@ def test_add_node_check_quorum() -> None:
 
 
 def test_remove_learner() -> None:
-    """etcd ``TestRemoveLearner``; the last voter stays, learners or not."""
+    """etcd ``TestRemoveLearner``. The last voter can't be removed, even if there are learners."""
     bench = led(1)
     bench.down = {"b"}
     bench.nodes["a"].add_learner("b", "b", bench.now)
     bench.settle()
-    with pytest.raises(OperatorError, match="the last node that votes"):
+    with pytest.raises(OperatorError, match="last voter"):
         bench.nodes["a"].remove_member("a", bench.now)
     bench.nodes["a"].remove_member("b", bench.now)
     assert bench.nodes["a"].log.membership == members(1)
 
 
 def test_commit_after_remove_node() -> None:
-    """etcd ``TestCommitAfterRemoveNode``: who is removed counts until that is committed, and no longer."""
+    """etcd ``TestCommitAfterRemoveNode``: a node counts toward the quorum until its removal is committed."""
     raft = leading(3)
     accept(raft, "b", "c")
     raft.ready()
@@ -144,6 +144,6 @@ def test_commit_after_remove_node() -> None:
     raft.propose(b"hello", T0)
     assert raft.log.commit == 2
     accept(raft, "c")
-    assert raft.log.commit == 2, "those who stay must have it too"
+    assert raft.log.commit == 2, "the remaining voters must have the entry too"
     accept(raft, "b")
     assert [entry.data for entry in raft.ready().committed][-1] == b"hello"

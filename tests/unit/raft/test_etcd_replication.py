@@ -1,16 +1,16 @@
-"""Replication and commitment, after the lists of etcd's ``raft_test.go`` and ``testdata``.
+"""Replication and commit tests adapted from etcd's ``raft_test.go`` and ``testdata``.
 
-Elsewhere: what cites the paper (``test_paper``); ``TestSingleNodeCommit`` (``test_elections``).
+Covered elsewhere: tests that cite the paper (``test_paper``); ``TestSingleNodeCommit`` (``test_elections``).
 
-No meaning here:
+Not applicable:
 
-- ``TestProgressLeader``: the leader keeps no record of itself.
-- ``TestBcastBeat``: no message says what is committed. Signatures show it, to each node whose log leads there.
-- ``TestUncommittedEntryLimit``, flow control by bytes: entries and datagrams are bounded; the window counts entries,
-  and a leader without its majority takes nothing after an election timeout.
-- ``TestProposalByProxy``: a follower forwards nothing; who asks goes to the leader.
-- ``TestRecvMsgUnreachable``: datagrams report nothing; a loss shows by the lack of progress between two heartbeats.
-- ``async_storage_writes*.txt``, ``TestRawNode*``: one ``Ready`` at a time, carried out in order.
+- ``TestProgressLeader``: the leader does not track its own progress.
+- ``TestBcastBeat``: heartbeats carry no commit index. A commit QC commits on each node whose log matches it.
+- ``TestUncommittedEntryLimit``, flow control by bytes: entries and messages have size limits, the window counts
+  entries, and a leader without a quorum rejects proposals after an election timeout.
+- ``TestProposalByProxy``: followers don't forward; callers contact the leader.
+- ``TestRecvMsgUnreachable``: no such report; a loss is detected by the lack of progress between two heartbeats.
+- ``async_storage_writes*.txt``, ``TestRawNode*``: one ``Ready`` at a time, executed in order.
 """
 
 import pytest
@@ -45,26 +45,26 @@ from tests.unit.raft.harness import (
 
 
 def appends(raft: Raft, to: str) -> list[AppendEntries]:
-    """Return what a core wants to send to one node."""
+    """Drain a core's output, and return its ``AppendEntries`` to one node."""
     return [m for name, m in raft.ready().messages if name == to and isinstance(m, AppendEntries)]
 
 
 # --- the leader's view of a follower ----------------------------------------------------------------------------------
 
 
-def test_progress_paused() -> None:
-    """etcd ``TestProgressPaused``, ``TestSendAppendForProgressProbe``: while the logs may differ, one at a time."""
+def test_leader_sends_one_probe_per_heartbeat_until_logs_match() -> None:
+    """etcd ``TestProgressPaused``, ``TestSendAppendForProgressProbe``."""
     raft = leading(2)
     for _ in range(3):
         raft.propose(b"x", T0)
     assert appends(raft, "b") == []
     raft.tick(raft.next_deadline)
     (probe,) = appends(raft, "b")
-    assert (probe.previous.index, len(probe.entries)) == (0, 5), "with the heartbeat, all there is"
+    assert (probe.previous.index, len(probe.entries)) == (0, 5), "the heartbeat carries all entries"
 
 
-def test_send_append_for_progress_replicate() -> None:
-    """etcd ``TestSendAppendForProgressReplicate``, ``TestLeaderIncreaseNext``: then each proposal at once, once."""
+def test_leader_sends_each_proposal_immediately_once_logs_match() -> None:
+    """etcd ``TestSendAppendForProgressReplicate``, ``TestLeaderIncreaseNext``."""
     raft = leading(2)
     accept(raft, "b")
     raft.ready()
@@ -74,8 +74,8 @@ def test_send_append_for_progress_replicate() -> None:
         assert [entry.index for entry in message.entries] == [3 + number]
 
 
-def test_msg_app_resp_wait_reset() -> None:
-    """etcd ``TestMsgAppRespWaitReset``: who has answered gets the next entry, who has not waits."""
+def test_leader_sends_next_entry_only_to_followers_that_replied() -> None:
+    """etcd ``TestMsgAppRespWaitReset``."""
     raft = leading(3)
     accept(raft, "b")
     raft.ready()
@@ -99,19 +99,19 @@ def test_progress_flow_control() -> None:
     accept(raft, "b", upto=12)
     sent = [entry.index for message in appends(raft, "b") for entry in message.entries]
     assert sent == list(range(3 + MAX_INFLIGHT_ENTRIES, 23 + MAX_INFLIGHT_ENTRIES)), (
-        "all that one datagram carries, and none twice"
+        "one full batch, without duplicates"
     )
     accept(raft, "b", upto=7)
     assert appends(raft, "b") == [], "an older acknowledgement frees nothing"
 
 
-def test_handle_heartbeat_resp() -> None:
+def test_heartbeat_resends_entries_until_acknowledged() -> None:
     """etcd ``TestHandleHeartbeatResp``, ``TestProgressResumeByHeartbeatResp``, ``heartbeat_resp_recovers...txt``."""
     raft = leading(2)
     for _ in range(3):
         raft.tick(raft.next_deadline)
         (probe,) = appends(raft, "b")
-        assert [entry.index for entry in probe.entries] == [1, 2], "again until it is acknowledged"
+        assert [entry.index for entry in probe.entries] == [1, 2], "resent until acknowledged"
     accept(raft, "b")
     raft.ready()
     raft.tick(raft.next_deadline)
@@ -122,14 +122,14 @@ def test_handle_heartbeat_resp() -> None:
 @pytest.mark.parametrize(
     ("reply", "previous"),
     [
-        (AppendEntriesReply(2, False, 5, 0, (1, 5)), None),  # of something that was never asked: stale
+        (AppendEntriesReply(2, False, 5, 0, (1, 5)), None),  # stale: matches no probe
         (AppendEntriesReply(2, False, 2, 0, (1, 1)), 1),
         (AppendEntriesReply(2, True, 4, 0), 4),
-        (AppendEntriesReply(2, True, 0, 0), None),  # of a keep-alive: says nothing of the probe
+        (AppendEntriesReply(2, True, 0, 0), None),  # replies to a keep-alive, not to the probe
     ],
 )
-def test_leader_app_resp(reply: AppendEntriesReply, previous: Index | None) -> None:
-    """etcd ``TestLeaderAppResp``: what each answer to the first probe (after entry 2) has the leader send next."""
+def test_append_reply_determines_next_append(reply: AppendEntriesReply, previous: Index | None) -> None:
+    """etcd ``TestLeaderAppResp``: replies to the first probe, which starts after entry 2."""
     raft = leading(3, entries(1, 1))
     raft.propose(b"x", T0)
     raft.step("b", reply, T0)
@@ -153,7 +153,7 @@ def test_leader_app_resp(reply: AppendEntriesReply, previous: Index | None) -> N
 def test_fast_log_rejection(
     leader: tuple[Term, ...], follower: tuple[Term, ...], hint: EntryId, after: EntryId
 ) -> None:
-    """etcd ``TestFastLogRejection``, ``probe_and_replicate.txt``: one refusal skips all that can't be equal."""
+    """etcd ``TestFastLogRejection``, ``probe_and_replicate.txt``: one rejection skips all entries that can't match."""
     a = leading(3, entries(*leader), HardState(8))
     b = core("b", 3, entries(*follower))
     follow(b, "a", 9)
@@ -170,7 +170,7 @@ def test_fast_log_rejection(
 
 
 def test_log_replication_with_reordered_message() -> None:
-    """etcd ``TestLogReplicationWithReorderedMessage``: a late refusal costs a message. The log may have gone back."""
+    """etcd ``TestLogReplicationWithReorderedMessage``: a late rejection causes a resend, as it may mean a rollback."""
     a, b = leading(2), core("b", 2)
     accept(a, "b")
     follow(b, "a", 1)
@@ -192,8 +192,8 @@ def test_log_replication_with_reordered_message() -> None:
     assert (ready.truncate_from, [entry.index for entry in ready.entries]) == (None, [4])
 
 
-def test_a_new_leader_sends_no_follower_what_it_has() -> None:
-    """Section 5.3: the leader begins after its own last entry, and goes back only when it is refused."""
+def test_new_leader_does_not_resend_entries_that_followers_have() -> None:
+    """Section 5.3: the leader starts after its own last entry, and backs off only on a rejection."""
     log = entries(*[1] * 300)
     bench = Bench(3, dict.fromkeys("abc", log))
     bench.stand("a")
@@ -202,8 +202,8 @@ def test_a_new_leader_sends_no_follower_what_it_has() -> None:
     assert (bench.nodes["c"].log.commit, min(sent)) == (302, 300)
 
 
-def test_a_keep_alive_that_is_answered_takes_no_follower_back() -> None:
-    """While the leader's first write is under way it sends those, which ask about nothing but entry 0."""
+def test_keep_alive_reply_does_not_rewind_follower_progress() -> None:
+    """The keep-alives that a leader sends during its first write refer only to index 0."""
     raft = leading(3, entries(*[1] * 300))
     for to, message in raft.keep_alive():
         assert isinstance(message, AppendEntries)
@@ -214,10 +214,10 @@ def test_a_keep_alive_that_is_answered_takes_no_follower_back() -> None:
     assert (appends(raft, "b")[-1].previous.index, raft.log.commit) == (302, 302)
 
 
-# --- what is committed ------------------------------------------------------------------------------------------------
+# --- commitment -------------------------------------------------------------------------------------------------------
 
 
-def test_log_replication_over_a_change_of_leader() -> None:
+def test_log_replication_across_leader_change() -> None:
     """etcd ``TestLogReplication``, its second case."""
     bench = led(3)
     bench.propose("a", b"1")
@@ -240,8 +240,8 @@ def half_replicated() -> Bench:
     return bench
 
 
-def test_a_new_leader_leaves_out_what_nobody_has_proven() -> None:
-    """etcd ``TestCannotCommitWithoutNewTermEntry``, ``TestCommitWithoutNewTermEntry``: there it commits these too."""
+def test_new_leader_truncates_unprepared_entries() -> None:
+    """etcd ``TestCannotCommitWithoutNewTermEntry``, ``TestCommitWithoutNewTermEntry``; etcd commits them instead."""
     bench = half_replicated()
     bench.stand("b")
     assert bench.nodes["b"].log.commit == bench.nodes["b"].log.last_index == 3
@@ -252,7 +252,7 @@ def test_a_new_leader_leaves_out_what_nobody_has_proven() -> None:
 @pytest.mark.parametrize(
     ("size", "down", "commits"), [(3, "", True), (3, "c", True), (3, "bc", False), (5, "bc", True)]
 )
-def test_proposal(size: int, down: str, commits: bool) -> None:
+def test_proposal_is_committed_only_with_majority(size: int, down: str, commits: bool) -> None:
     """etcd ``TestProposal``."""
     bench = led(size)
     bench.down = set(down)
@@ -261,17 +261,17 @@ def test_proposal(size: int, down: str, commits: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("held", "commit"),
+    ("acked", "commit"),
     [
         *[("3", 3), ("2", 2), ("1", 0), ("00", 0), ("10", 0), ("11", 0), ("20", 2), ("32", 3)],
         *[("300", 0), ("330", 3), ("310", 0), ("222", 2), ("3300", 3), ("3100", 0), ("2200", 2)],
     ],
 )
-def test_commit(held: str, commit: Index) -> None:
-    """etcd ``TestCommit``: what a majority has signed for, of the leader's term; here only entry 1 is older."""
-    raft = leading(len(held) + 1, entries(1))
-    for _ in range(3):  # signatures are collected for one place after another
-        for name, upto in zip("bcde", held, strict=False):
+def test_commit_index_is_highest_current_term_entry_signed_by_majority(acked: str, commit: Index) -> None:
+    """etcd ``TestCommit``. Only entry 1 is from an earlier term."""
+    raft = leading(len(acked) + 1, entries(1))
+    for _ in range(3):  # signatures are collected for one log point at a time
+        for name, upto in zip("bcde", acked, strict=False):
             accept(raft, name, upto=int(upto))
     assert raft.log.commit == commit
 
@@ -290,7 +290,9 @@ def test_commit(held: str, commit: Index) -> None:
         ((2, 2), (), 2, True),
     ],
 )
-def test_handle_msg_app(previous: EntryId, terms: tuple[Term, ...], last_index: Index, accepted: bool) -> None:
+def test_follower_accepts_append_only_if_previous_entry_matches(
+    previous: EntryId, terms: tuple[Term, ...], last_index: Index, accepted: bool
+) -> None:
     """etcd ``TestHandleMsgApp``: figure 2, AppendEntries receiver. Its log has entries of terms 1 and 2."""
     raft = core("a", 3, entries(1, 2))
     follow(raft, "b", 3)
@@ -303,8 +305,8 @@ def test_handle_msg_app(previous: EntryId, terms: tuple[Term, ...], last_index: 
     assert (raft.log.last_index, reply.accepted) == (last_index, accepted)
 
 
-def test_handle_heartbeat() -> None:
-    """etcd ``TestHandleHeartbeat``, ``commit_index_regression.txt``: late news never take a commit back."""
+def test_replayed_messages_never_decrease_commit_index() -> None:
+    """etcd ``TestHandleHeartbeat``, ``commit_index_regression.txt``."""
     bench = led(3)
     bench.propose("a", b"1", b"2")
     old = [
@@ -317,8 +319,8 @@ def test_handle_heartbeat() -> None:
     assert (bench.nodes["b"].log.commit, bench.nodes["b"].log.last_index) == (4, 4)
 
 
-def test_lagging_commit() -> None:
-    """etcd ``lagging_commit.txt``: the heartbeat shows the commit when the message that showed it was lost."""
+def test_heartbeat_resends_lost_commit_qc() -> None:
+    """etcd ``lagging_commit.txt``."""
     bench = led(3)
 
     def is_lost(_sender: NodeName, to: NodeName, message: RaftMessage) -> bool:

@@ -1,13 +1,13 @@
-"""Snapshots, after the lists of etcd's ``raft_test.go``, ``raft_snap_test.go`` and ``testdata``.
+"""Snapshot tests adapted from etcd's ``raft_test.go``, ``raft_snap_test.go`` and ``testdata``.
 
-Elsewhere (``test_snapshots``): ``TestRestoreIgnoreSnapshot``, ``TestRestoreFromSnapMsg``, ``TestProvideSnap``,
+Covered in ``test_snapshots``: ``TestRestoreIgnoreSnapshot``, ``TestRestoreFromSnapMsg``, ``TestProvideSnap``,
 ``TestSlowNodeRestore``, ``TestSendAppendForProgressSnapshot``.
 
-No meaning here:
+Not applicable:
 
 - ``TestRestoreWithVotersOutgoing``: no joint consensus.
-- ``TestIgnoreProvidingSnap``: an offer is a heartbeat, so the silent get it too.
-- ``TestSnapshotFailure``, ``TestSnapshotAbort``: nobody reports; an offer is repeated with each heartbeat.
+- ``TestIgnoreProvidingSnap``: a snapshot offer serves as a heartbeat, so inactive followers get it too.
+- ``TestSnapshotFailure``, ``TestSnapshotAbort``: there is no status report; the offer is repeated with each heartbeat.
 """
 
 import pytest
@@ -19,8 +19,8 @@ from appliance.raft.snapshot import Snapshot
 from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, Bench, core, follow, led, members
 
 
-def test_restore() -> None:
-    """etcd ``TestRestore``: index, term and members are the snapshot's; the same again is no news."""
+def test_snapshot_restores_index_term_and_membership_once() -> None:
+    """etcd ``TestRestore``."""
     raft = core("b", 2)
     follow(raft, "a", 11)
     raft.install_snapshot("a", Snapshot(11, 11, members(3), {}, None, {}, b"state"), T0)
@@ -32,7 +32,7 @@ def test_restore() -> None:
 
 
 def compact(bench: Bench) -> None:
-    """Have the leader leave out all of its log."""
+    """Commit twenty entries, and compact the leader's whole log."""
     bench.propose("a", *[b"%d" % number for number in range(20)])
     bench.pass_time(HEARTBEAT)
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"twenty", keep=0)
@@ -74,8 +74,8 @@ def test_restore_learner_promotion() -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_who_gets_a_snapshot_learns_how_the_voters_changed(lost: int) -> None:
-    """Only their signatures show that. Without it, this node can judge nothing that they sign later."""
+def test_node_that_installs_snapshot_also_receives_certified_config_changes(lost: int) -> None:
+    """Without them, the node could not verify QCs of the new voters."""
     bench = led(4)
     bench.down = {"c"}
     bench.nodes["a"].remove_member("d", bench.now)
@@ -135,11 +135,11 @@ def test_pending_snapshot_pauses_replication() -> None:
     bench.pass_time(2 * TIMEOUT)
     assert [taken.state for name, taken in bench.restored if name == "c"] == [b"twenty"]
     bench.propose("a", b"y")
-    assert bench.data("c")[-2:] == [b"x", b"y"], "at once, without a further heartbeat"
+    assert bench.data("c")[-2:] == [b"x", b"y"], "without waiting for a heartbeat"
 
 
-def test_snapshot_succeeds_though_it_is_behind_the_log() -> None:
-    """etcd ``snapshot_succeed_via_app_resp_behind.txt``: an older one that the log goes on from is enough."""
+def test_older_snapshot_suffices_if_leader_log_continues_from_it() -> None:
+    """etcd ``snapshot_succeed_via_app_resp_behind.txt``."""
     bench = led(3)
     bench.down = {"c"}
     bench.propose("a", *[b"%d" % number for number in range(10)])

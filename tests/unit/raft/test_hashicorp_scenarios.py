@@ -1,25 +1,25 @@
-"""Scenarios after the list of HashiCorp's ``raft_test.go``, without its clocks and threads.
+"""Scenarios adapted from HashiCorp's ``raft_test.go``, without its clocks and threads.
 
-Elsewhere: ``TestRaft_SingleNode``, ``_PreVoteAvoidElectionWithPartition``, ``_NotifyCh``,
+Covered elsewhere: ``TestRaft_SingleNode``, ``_PreVoteAvoidElectionWithPartition``, ``_NotifyCh``,
 ``_VotingGrant_WhenLeaderAvailable`` (``test_elections``); ``_TripleNode``, ``_ApplyNonLeader``, ``_AppendEntry``
 (``test_replication``); ``_JoinNode``, ``_RemoveFollower``, ``_RemoveLeader``, ``_AddKnownPeer``,
 ``_RemoveUnknownPeer``, ``_LiveBootstrap`` (``test_membership``); ``_LeadershipTransfer``, ``...InProgress``,
-``...PickServer`` (by turns), ``...WithOneNode``, ``...ToInvalidID``, ``...ToItself``,
-``...LeaderRejectsClientRequests`` (``test_handover``, ``test_membership``); ``_UserSnapshot``,
+``...PickServer`` (by rotation), ``...WithOneNode``, ``...ToInvalidID``, ``...ToItself``,
+``...LeaderRejectsClientRequests`` (``test_leadership_transfer``, ``test_membership``); ``_UserSnapshot``,
 ``_SendSnapshotFollower``, ``_InstallSnapshot_InvalidPeers`` (``test_snapshots``);
 ``_LeadershipTransferToBehindServer``, ``_runFollower_State_Transition`` (``test_etcd_*``); ``_StartStop``,
-``_AfterShutdown``, ``_ApplyConcurrent``, ``_AutoSnapshot``, ``_CacheLogWithStoreError`` (a failed write ends the node;
+``_AfterShutdown``, ``_ApplyConcurrent``, ``_AutoSnapshot``, ``_CacheLogWithStoreError`` (a failed write stops the node;
 ``tests/unit/consensus``).
 
-No meaning here:
+Not applicable:
 
-- ``_RecoverCluster*``, ``_SnapshotRestore_PeerChange``, ``_UserRestore``, ``_NoRestoreOnStart``: nobody sets a log or
-  the members by hand; ``_HasExistingState``, ``_GetConfigurationNoBootstrap``: nobody reads a folder but its node.
-- ``_ApplyConcurrent_Timeout``: the core queues nothing; ``_LeadershipTransferStopRightAway``: has no threads.
-- ``_PreVoteMixedCluster``, ``_ProtocolVersion*``: one protocol, and PreVote is part of it.
-- ``_ReloadConfig*``, ``_LogStoreIsMonotonic``, ``_SnapshotRestore_Progress``: that library's own.
-- ``_LeadershipTransferToInvalidAddress``, ``_VoteWithNoIDNoAddr``: the core knows names, not addresses.
-- ``_VerifyLeader*``, ``_Barrier``: nobody reads through consensus.
+- ``_RecoverCluster*``, ``_SnapshotRestore_PeerChange``, ``_UserRestore``, ``_NoRestoreOnStart``: log and membership are
+  not edited by hand; ``_HasExistingState``, ``_GetConfigurationNoBootstrap``: only the node reads its directory.
+- ``_ApplyConcurrent_Timeout``: the core has no queue; ``_LeadershipTransferStopRightAway``: it has no threads.
+- ``_PreVoteMixedCluster``, ``_ProtocolVersion*``: there is one protocol, and it includes PreVote.
+- ``_ReloadConfig*``, ``_LogStoreIsMonotonic``, ``_SnapshotRestore_Progress``: specific to that library.
+- ``_LeadershipTransferToInvalidAddress``, ``_VoteWithNoIDNoAddr``: the core uses names, not addresses.
+- ``_VerifyLeader*``, ``_Barrier``: consensus serves no reads.
 """
 
 import random
@@ -48,8 +48,8 @@ from tests.simulation.raft.keys import VirtualKeys
 from tests.unit.raft.harness import HEARTBEAT, T0, TIMEOUT, Bench, follow, led, members, request
 
 
-def test_leader_fail() -> None:
-    """HashiCorp ``TestRaft_LeaderFail``: what the old leader took alone is lost, and nothing else."""
+def test_leader_failure_loses_only_unreplicated_entries() -> None:
+    """HashiCorp ``TestRaft_LeaderFail``."""
     bench = led(3)
     bench.propose("a", b"test")
     bench.down = {"a"}
@@ -63,7 +63,7 @@ def test_leader_fail() -> None:
     assert [bench.data(name) for name in "abc"] == [[b"test", b"apply"]] * 3
 
 
-def test_behind_follower() -> None:
+def test_lagging_follower_catches_up() -> None:
     """HashiCorp ``TestRaft_BehindFollower``."""
     bench = led(3)
     bench.down = {"c"}
@@ -85,7 +85,7 @@ def test_leader_id_propagated() -> None:
 
 
 def test_leader_lease_expire() -> None:
-    """HashiCorp ``TestRaft_LeaderLeaseExpire``: both of two that are cut apart know of no leader any more."""
+    """HashiCorp ``TestRaft_LeaderLeaseExpire``: when two nodes are partitioned, neither has a leader."""
     bench = led(2)
     bench.cut("a", "b")
     bench.pass_time(3 * TIMEOUT)
@@ -96,8 +96,8 @@ def test_leader_lease_expire() -> None:
 # --- members ----------------------------------------------------------------------------------------------------------
 
 
-def test_join_node_config_store() -> None:
-    """HashiCorp ``TestRaft_JoinNode_ConfigStore``: all nodes see the same memberships, in the same order."""
+def test_all_nodes_apply_same_memberships_in_same_order() -> None:
+    """HashiCorp ``TestRaft_JoinNode_ConfigStore``."""
     bench = led(1)
     for name in "bc":
         bench.join(name)
@@ -117,7 +117,7 @@ def test_join_node_config_store() -> None:
     ]
 
 
-def test_remove_leader_no_shutdown() -> None:
+def test_removed_leader_steps_down_and_cluster_continues() -> None:
     """HashiCorp ``TestRaft_RemoveLeader_NoShutdown``."""
     bench = led(3)
     bench.propose("a", b"before")
@@ -133,7 +133,7 @@ def test_remove_leader_no_shutdown() -> None:
 
 
 def test_vote_not_granted_when_node_not_in_cluster() -> None:
-    """HashiCorp ``TestRaft_VoteNotGranted_WhenNodeNotInCluster``: d was removed, and knows all that voters know."""
+    """HashiCorp ``TestRaft_VoteNotGranted_WhenNodeNotInCluster``: d was removed, but its log is up to date."""
     bench = led(4)
     bench.nodes["a"].remove_member("d", bench.now)
     bench.pass_time(HEARTBEAT)
@@ -145,8 +145,8 @@ def test_vote_not_granted_when_node_not_in_cluster() -> None:
     assert not reply.granted
 
 
-def test_remove_follower_split_cluster() -> None:
-    """HashiCorp ``TestRaft_RemoveFollower_SplitCluster``: a minority can't vote others out of their majority."""
+def test_leader_without_quorum_cannot_remove_follower() -> None:
+    """HashiCorp ``TestRaft_RemoveFollower_SplitCluster``."""
     bench = led(4)
     bench.cut("a", "c", "d")
     bench.cut("b", "c", "d")
@@ -161,7 +161,7 @@ def test_remove_follower_split_cluster() -> None:
 
 
 def test_rejoin_follower() -> None:
-    """HashiCorp ``TestRaft_ReJoinFollower``: one that was removed comes back with the log that it had."""
+    """HashiCorp ``TestRaft_ReJoinFollower``: a removed node rejoins with its existing log."""
     bench = led(3)
     bench.propose("a", b"1")
     bench.nodes["a"].remove_member("c", bench.now)
@@ -175,7 +175,7 @@ def test_rejoin_follower() -> None:
 
 
 def ahead() -> Bench:
-    """Return a cluster in which c has won a trial, and its requests for votes were lost; then it was down."""
+    """Return a cluster in which c won a pre-vote, lost its vote requests in transit, and went down."""
     bench = led(3)
     bench.lost = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.trial
     bench.cut("a", "b", "c")
@@ -203,8 +203,8 @@ def test_cluster_can_regain_stability_when_non_voter_with_higher_term_joins() ->
     assert set(bench.nodes[leader].voters.voters) == set("abc")
 
 
-def test_follower_removal_no_election() -> None:
-    """HashiCorp ``TestRaft_FollowerRemovalNoElection``: one that starts again finds the leader, and stands not."""
+def test_restarted_follower_finds_leader_without_campaigning() -> None:
+    """HashiCorp ``TestRaft_FollowerRemovalNoElection``."""
     bench = led(3)
     bench.propose("a", b"x")
     bench.down = {"b"}
@@ -251,7 +251,7 @@ def test_send_snapshot_and_logs_follower() -> None:
 
 
 def test_leadership_transfer_with_writes() -> None:
-    """HashiCorp ``TestRaft_LeadershipTransferWithWrites``, ``...WithSevenNodes``: what was taken is kept, in order."""
+    """HashiCorp ``TestRaft_LeadershipTransferWithWrites``, ``...WithSevenNodes``: accepted writes stay, in order."""
     bench = led(7)
     taken, leader = [], "a"
     for number in range(60):
@@ -293,13 +293,13 @@ def test_leadership_transfer_ignores_nonvoters() -> None:
     assert not bench.nodes["a"].transfer_leadership(bench.now, "b")
 
 
-# --- what that file would like to test of appendEntries, and lists at its end -----------------------------------------
+# --- the wish list of appendEntries tests at the end of HashiCorp's file ----------------------------------------------
 
 
 def compacted(term: Term) -> Raft:
-    """Return core a with entries 4 (committed) to 6 of terms 2, 2 and 3, behind a snapshot of 1 to 3 of term 1.
+    """Return core a with a snapshot up to index 3 (term 1), then entries 4 (committed) to 6 of terms 2, 2 and 3.
 
-    It follows b in a term.
+    It follows b in the given term.
     """
     log = [Entry(index, term, "data", b"%d" % index) for index, term in ((4, 2), (5, 2), (6, 3))]
     raft = Raft(
@@ -320,10 +320,10 @@ def compacted(term: Term) -> Raft:
 @pytest.mark.parametrize(
     ("previous", "term", "accepted"),
     [(2, 1, True), (3, 1, True), (3, 2, False), (5, 2, True), (5, 3, False), (6, 3, True), (7, 3, False)],
-    ids=["in the snapshot", "its last", "its last, wrong", "an entry", "an entry, wrong", "the last", "past the end"],
+    ids=["in snapshot", "snapshot end", "snapshot end, wrong term", "in log", "wrong term", "log end", "past the end"],
 )
 def test_append_entries_previous_entry_check(previous: Index, term: Term, accepted: bool) -> None:
-    """HashiCorp's list, "Previous entry check": what a snapshot covers is committed, so it matches."""
+    """HashiCorp's list, "Previous entry check": entries in the snapshot are committed, so they match."""
     raft = compacted(3)
     raft.step("b", AppendEntries(3, unchained_point((term, previous)), raft.voters.key), T0)
     reply = raft.ready().messages[0][1]
@@ -341,12 +341,12 @@ def test_append_entries_previous_entry_check(previous: Index, term: Term, accept
         (4, (2, 4), [2, 2, 4], 6, [6]),
         (2, (1, 2, 2, 3, 4), [2, 2, 3, 4], None, [7]),
     ],
-    ids=["all new", "all there", "some there, some new", "all conflict", "some there, some conflict", "from before"],
+    ids=["all new", "all present", "some present, some new", "all conflict", "some conflict", "overlaps snapshot"],
 )
 def test_append_entries_new_entries(
     previous: Index, terms: tuple[Term, ...], log: list[Term], truncated: Index | None, saved: list[Index]
 ) -> None:
-    """HashiCorp's list, "New entries": what is there is never removed, and what conflicts is."""
+    """HashiCorp's list, "New entries": matching entries are kept, and conflicting ones are removed."""
     raft = compacted(4)
     new = [Entry(index, term, "data", b"%d" % index) for index, term in enumerate(terms, previous + 1)]
     if 4 in terms:
@@ -359,10 +359,10 @@ def test_append_entries_new_entries(
     assert (ready.truncate_from, [entry.index for entry in ready.entries]) == (truncated, saved)
 
 
-def test_append_entries_that_contradict_what_is_committed_are_refused() -> None:
+def test_append_entries_conflicting_with_committed_entries_is_rejected() -> None:
     """HashiCorp's list, "Commit index updated properly": nothing committed is ever replaced."""
     raft = compacted(4)
-    with pytest.raises(RemoteError, match="in the place of others that stand"):
+    with pytest.raises(RemoteError, match="overwrite committed"):
         raft.step("b", AppendEntries(4, unchained_point((1, 3)), raft.voters.key, (Entry(4, 4, "leads", b"b"),)), T0)
     assert (raft.log.last_index, raft.log.commit) == (6, 4)
     with pytest.raises(OperatorError):

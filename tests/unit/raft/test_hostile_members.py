@@ -1,4 +1,4 @@
-"""Whatever members say: a core refuses it with a RemoteError or goes on, and takes nothing back that is committed."""
+"""Fuzzes a core with hostile messages: it raises RemoteError or continues, and never reverts a committed entry."""
 
 import contextlib
 import random
@@ -53,7 +53,7 @@ CONTENTS: list[tuple[EntryKind, bytes]] = [
 
 
 class Victim:
-    """One honest node, called a, with its disk. All others say anything, and sign it for each other."""
+    """One correct node, a, with its disk. All other nodes collude, and send arbitrary signed messages."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -63,7 +63,7 @@ class Victim:
         self.start()
 
     def start(self) -> None:
-        """Start from what is durable. A commit alone is not, so a hostile leader may then tell another story."""
+        """Restart from the disk. The commit index alone is not fsynced, so a hostile leader may rewrite the rest."""
         self.committed = {index: entry for index, entry in self.committed.items() if index <= self.disk.state.commit}
         self.raft = Raft(
             node="a",
@@ -78,7 +78,7 @@ class Victim:
         )
 
     def live(self) -> None:
-        """Let something happen, carry out what follows, and check what must hold."""
+        """Run one random event, execute its ``Ready``, and check the invariants."""
         event = self.chance.choices([self.hear, self.wait, self.be_asked, self.install, self.start], [20, 4, 4, 1, 1])
         with contextlib.suppress(RemoteError, OperatorError):
             event[0]()
@@ -93,7 +93,7 @@ class Victim:
         assert log.commit >= max(self.committed, default=0)
 
     def hear(self) -> None:
-        """Take in a message: any that can be decoded, and mostly one that fits what is here."""
+        """Deliver a random decodable message, usually one that is plausible in the current state."""
         leader = self.raft.leader if self.chance.random() < 0.7 else None
         sender = leader or self.chance.choice("bcd")
         self.raft.step(sender, decode(encode(self.message(sender))), self.now)
@@ -103,7 +103,7 @@ class Victim:
         self.raft.tick(self.now)
 
     def be_asked(self) -> None:
-        """Do what this node's own shell may ask for."""
+        """Make a random call that the node's driver could make."""
         raft, log, now = self.raft, self.raft.log, self.now
         questions: list[Callable[[], object]] = [
             lambda: raft.propose(b"z", now),
@@ -122,26 +122,26 @@ class Victim:
         self.chance.choice(questions)()
 
     def install(self) -> None:
-        """Take in a snapshot. It goes on from what is here, for nothing proves yet what one says."""
+        """Install a snapshot. It extends the local log, because snapshot contents are not certified."""
         index, term = self.raft.log.last_index + self.chance.randint(1, 3), max(1, self.raft.term)
         snapshot = Snapshot(index, term, members(4), {"b": 1}, "b", {}, b"", self.chance.choice([b"", bytes(32)]))
         self.raft.install_snapshot(self.raft.leader or "b", decode_snapshot(encode_snapshot(snapshot)), self.now)
 
-    # --- what the others say ------------------------------------------------------------------------------------------
+    # --- message generators -------------------------------------------------------------------------------------------
 
     def term(self) -> Term:
-        """Return any term, mostly one near those that are here."""
+        """Return a random term, usually close to the node's."""
         near = self.chance.choice([self.raft.term, self.raft.term, self.raft.log.last_term, 0, MAX_TERM])
         return min(max(0, near + self.chance.choice([0, 0, 0, 1, 1, -1])), MAX_TERM)
 
     def index(self) -> Index:
-        """Return any index, mostly one near those that are here."""
+        """Return a random index, usually close to one of the log's."""
         log = self.raft.log
         near = self.chance.choice([log.compacted_index, log.commit, log.last_index, log.last_index, 0, 2**62 - 1])
         return min(max(0, near + self.chance.choice([0, 0, 0, 1, -1, -2])), 2**62 - 1)
 
     def mark(self) -> LogPoint:
-        """Return any mark, mostly one of the log."""
+        """Return a random log point, usually one from the log."""
         known = self.raft.log.point_at(self.index())
         if known is not None and self.chance.random() < 0.9:
             return known
@@ -153,18 +153,18 @@ class Victim:
         return self.raft.voters.key if self.chance.random() < 0.9 else self.chance.choice(MEMBERSHIPS).key
 
     def near(self) -> Term:
-        """Return a term to which a quorum may take this node; it would follow to the last one too."""
+        """Return a term for a QC, at most two ahead, because a valid QC could move the node to the maximum term."""
         return min(self.term(), self.raft.term + 2)
 
     def proof(self, kind: str, node: NodeName) -> QuorumCertificate:
-        """Return what enough of the others have signed, or too few."""
+        """Return a certificate with enough signatures, or with too few."""
         signers = self.chance.choice(["bcde", "bcde", "bcde", "b", ""])
         if kind in {"held", "sure"}:
             return signed(Vote(kind, self.key(), self.mark()), *signers)  # type: ignore[arg-type]
         return signed(Vote(kind, self.key(), self.mark(), self.near(), node), *signers)  # type: ignore[arg-type]
 
     def message(self, sender: NodeName) -> RaftMessage:
-        """Return any message, mostly one that takes this node a step further."""
+        """Return a random message, usually one that advances the node's state."""
         chance, flag, raft = self.chance, self.chance.random() < 0.5, self.raft
         kinds: list[Callable[[], RaftMessage]] = [
             lambda: self.append_entries(sender),
@@ -194,7 +194,7 @@ class Victim:
         return RequestVote(term, trial, self.index(), self.term(), self.key(), mark, proven, risen)
 
     def vote(self, sender: NodeName) -> RequestVoteReply:
-        """Answer what this node asks for, if it does."""
+        """Reply to the node's vote request, if it has one."""
         candidacy, granted = self.raft._roles.campaign, self.chance.random() < 0.7
         if candidacy is None:
             return RequestVoteReply(self.term(), granted, not granted, b"", self.mark().entry_id, self.index())
@@ -226,7 +226,7 @@ class Victim:
 
 
 @pytest.mark.parametrize("group", range(5))
-def test_nothing_that_members_say_raises_or_takes_back_what_is_committed(group: int) -> None:
+def test_hostile_messages_never_crash_core_or_revert_commits(group: int) -> None:
     for seed in range(200 * group, 200 * (group + 1)):
         victim = Victim(seed)
         try:
@@ -252,10 +252,10 @@ FAR = [
 
 
 @pytest.mark.parametrize("message", FAR, ids=lambda message: type(message).__name__)
-def test_one_member_moves_no_term(message: RaftMessage) -> None:
+def test_single_member_cannot_inflate_term(message: RaftMessage) -> None:
     bench = led(4)
     bench.refused = []
-    bench.down = {"d"}  # so that it says nothing else
+    bench.down = {"d"}  # so that it sends nothing else
     for name in "abc":
         bench._deliver("d", name, message)
     bench.pass_time(10 * TIMEOUT)
@@ -264,8 +264,8 @@ def test_one_member_moves_no_term(message: RaftMessage) -> None:
     assert {bench.nodes[name].term for name in "abc"} == {1}
 
 
-def test_nodes_of_version_0_1_whose_terms_are_apart_meet_again() -> None:
-    """Nothing proves their terms."""
+def test_nodes_from_version_0_1_with_distant_terms_converge() -> None:
+    """Their terms have no QC."""
     bench = Bench(3, states={"b": HardState(300), "c": HardState(900)})
     bench.pass_time(10 * TIMEOUT)
     (leader,) = bench.leaders()

@@ -1,4 +1,4 @@
-"""Transfer and resignation: thesis, 3.10; the paper's resignation by turns."""
+"""Leadership transfer (thesis, 3.10), and resignation with leader rotation."""
 
 from appliance.raft.election import COOLDOWN_TIMEOUTS
 from appliance.raft.messages import TimeoutNow
@@ -7,7 +7,7 @@ from appliance.raft.timers import ABSTAIN_TIMEOUTS
 from tests.unit.raft.harness import TIMEOUT, Bench, led
 
 
-def test_transfer_reaches_the_named_follower_without_a_timeout() -> None:
+def test_transfer_to_named_follower_needs_no_timeout() -> None:
     bench = led(3)
     before = bench.now
     assert bench.nodes["a"].transfer_leadership(bench.now, "c")
@@ -18,7 +18,7 @@ def test_transfer_reaches_the_named_follower_without_a_timeout() -> None:
     assert bench.nodes["a"].role is Role.FOLLOWER
 
 
-def test_transfer_goes_to_the_one_that_led_least() -> None:
+def test_transfer_prefers_node_that_led_least_often() -> None:
     bench = led(3)
     for leader, heir in [("a", "b"), ("b", "c"), ("c", "a"), ("a", "b")]:
         assert bench.nodes[leader].transfer_leadership(bench.now)
@@ -28,8 +28,8 @@ def test_transfer_goes_to_the_one_that_led_least() -> None:
     assert bench.nodes["c"].log.turns.counts == {"a": 2, "b": 2, "c": 1}
 
 
-def test_who_has_just_led_does_not_get_the_lead_back_at_once() -> None:
-    """Else two members could keep it between them."""
+def test_recent_leader_cannot_regain_leadership_during_cooldown() -> None:
+    """Otherwise two members could pass leadership back and forth."""
     bench = led(3)
     b = bench.nodes["b"]
     for leader, heir in ("ab", "ba"):
@@ -37,14 +37,14 @@ def test_who_has_just_led_does_not_get_the_lead_back_at_once() -> None:
         bench.settle()
     assert bench.leaders() == {"b"}
     bench.pass_time(COOLDOWN_TIMEOUTS * TIMEOUT)
-    assert b.propose(b"x", bench.now) is not None, "it has given the transfer up"
+    assert b.propose(b"x", bench.now) is not None, "the transfer was aborted"
     bench.settle()
     assert b.transfer_leadership(bench.now, "a")
     bench.settle()
     assert bench.leaders() == {"a"}
 
 
-def test_four_of_five_are_enough_for_a_transfer_against_liars() -> None:
+def test_transfer_in_bft_mode_succeeds_with_four_of_five_nodes() -> None:
     bench = Bench(5, guarded=True)
     bench.stand("a")
     bench.down = {"e"}
@@ -53,10 +53,10 @@ def test_four_of_five_are_enough_for_a_transfer_against_liars() -> None:
     assert bench.leaders() == {"c"}
 
 
-def test_transfer_waits_until_the_target_has_the_whole_log_and_takes_no_proposals() -> None:
+def test_transfer_waits_for_target_to_catch_up_and_blocks_proposals() -> None:
     bench = led(3)
     a = bench.nodes["a"]
-    a.propose(b"x", bench.now)  # on its way: the target can't have it yet
+    a.propose(b"x", bench.now)  # still in flight, so the target lacks it
     assert a.transfer_leadership(bench.now, "b")
     assert a.propose(b"y", bench.now) is None
     assert not any(isinstance(message, TimeoutNow) for _, _, message in bench.sent)
@@ -65,7 +65,7 @@ def test_transfer_waits_until_the_target_has_the_whole_log_and_takes_no_proposal
     assert b"x" in [entry.data for entry in bench.applied["b"]]
 
 
-def test_a_transfer_to_a_dead_node_is_given_up_and_the_leader_goes_on() -> None:
+def test_transfer_to_dead_node_times_out_and_leader_continues() -> None:
     bench = led(3)
     a = bench.nodes["a"]
     bench.down = {"b"}
@@ -76,7 +76,7 @@ def test_a_transfer_to_a_dead_node_is_given_up_and_the_leader_goes_on() -> None:
     assert a.propose(b"x", bench.now) is not None
 
 
-def test_transfer_needs_a_leader_and_a_known_target() -> None:
+def test_transfer_requires_leader_and_valid_target() -> None:
     bench = led(3)
     assert not bench.nodes["b"].transfer_leadership(bench.now)
     assert not bench.nodes["b"].resign(bench.now)
@@ -84,14 +84,14 @@ def test_transfer_needs_a_leader_and_a_known_target() -> None:
     assert not bench.nodes["a"].transfer_leadership(bench.now, "a")
 
 
-def test_a_stale_demand_to_stand_is_ignored() -> None:
+def test_timeout_now_from_non_leader_or_stale_term_is_ignored() -> None:
     bench = led(3)
     bench.nodes["b"].step("c", TimeoutNow(1, "b"), bench.now)
     bench.nodes["b"].step("a", TimeoutNow(0, "b"), bench.now)
     assert bench.nodes["b"].role is Role.FOLLOWER
 
 
-def test_one_who_resigned_does_not_stand_for_a_while() -> None:
+def test_resigned_leader_delays_its_next_campaign() -> None:
     bench = led(3)
     assert bench.nodes["a"].resign(bench.now)
     bench.settle()
@@ -99,7 +99,7 @@ def test_one_who_resigned_does_not_stand_for_a_while() -> None:
     assert bench.nodes["a"].next_deadline >= bench.now + ABSTAIN_TIMEOUTS * TIMEOUT
 
 
-def test_the_last_node_stands_soon_though_it_has_just_resigned() -> None:
+def test_last_voter_campaigns_promptly_despite_recent_resignation() -> None:
     bench = led(2)
     assert bench.nodes["a"].resign(bench.now)
     bench.settle()
@@ -108,13 +108,13 @@ def test_the_last_node_stands_soon_though_it_has_just_resigned() -> None:
     assert bench.nodes["a"].is_established_leader
 
 
-def test_a_resignation_that_nobody_takes_up_ends_in_stepping_down() -> None:
+def test_resigning_leader_steps_down_if_transfer_fails() -> None:
     bench = led(3)
     a, start = bench.nodes["a"], bench.now
-    bench.down = {"b"}  # the heir, by turns and name
+    bench.down = {"b"}  # the transferee, by rotation and name
     assert a.resign(start)
     bench.pass_time(TIMEOUT / 2)
-    assert a.resign(bench.now)  # asked again: changes nothing
+    assert a.resign(bench.now)  # a repeated call changes nothing
     bench.pass_time(TIMEOUT / 2 + 0.01)
     assert a.role is Role.FOLLOWER
     bench.pass_time(3 * TIMEOUT)
@@ -122,7 +122,7 @@ def test_a_resignation_that_nobody_takes_up_ends_in_stepping_down() -> None:
     assert a.term == 2
 
 
-def test_in_a_cluster_cut_down_to_one_the_resigned_stands_again_in_the_end() -> None:
+def test_two_node_cluster_elects_leader_after_resignation_during_outage() -> None:
     bench = led(2)
     bench.down = {"b"}
     assert bench.nodes["a"].resign(bench.now)
@@ -132,7 +132,7 @@ def test_in_a_cluster_cut_down_to_one_the_resigned_stands_again_in_the_end() -> 
     assert any(raft.is_established_leader for raft in bench.nodes.values())
 
 
-def test_a_restart_keeps_the_turns() -> None:
+def test_leader_rotation_counts_survive_restart() -> None:
     bench = led(3)
     bench.nodes["a"].transfer_leadership(bench.now)
     bench.settle()

@@ -1,4 +1,4 @@
-"""Membership changes: thesis, chapter 4; learners, 4.2.1; a leader that leaves, 4.2.2; a hole mended, raft-dev 2015."""
+"""Membership changes: thesis, chapter 4; learners, 4.2.1; removing the leader, 4.2.2; the fix from raft-dev, 2015."""
 
 import random
 import zlib
@@ -50,11 +50,11 @@ MANY = Membership({f"node{number}": f"10.0.0.{number} 7000 7001" for number in r
 
 
 def voters(bench: Bench, name: NodeName) -> set[NodeName]:
-    """Return who votes, as far as a node knows."""
+    """Return the voters that a node knows."""
     return set(bench.nodes[name].voters.voters)
 
 
-def test_the_first_leader_writes_down_who_the_members_are() -> None:
+def test_only_first_leader_appends_initial_membership() -> None:
     bench = led(3)
     assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members"]
     assert decode_membership(bench.applied["c"][1]) == members(3)
@@ -63,8 +63,8 @@ def test_the_first_leader_writes_down_who_the_members_are() -> None:
     assert [entry.kind for entry in bench.applied["c"]] == ["leads", "members", "leads"]
 
 
-def test_a_node_joins_as_a_learner_and_votes_once_it_has_caught_up() -> None:
-    """Thesis, 4.2.1: a new server must not slow the cluster's commits, nor vote before it can."""
+def test_node_joins_as_learner_and_is_promoted_after_catching_up() -> None:
+    """Thesis, 4.2.1: a new server must not slow down commits, nor vote before it has caught up."""
     bench = led(3)
     a = bench.nodes["a"]
     for number in range(300):
@@ -83,7 +83,7 @@ def test_a_node_joins_as_a_learner_and_votes_once_it_has_caught_up() -> None:
     assert bench.nodes["d"].is_established_leader
 
 
-def test_a_learner_neither_stands_nor_counts() -> None:
+def test_learner_neither_campaigns_nor_counts_toward_quorum() -> None:
     bench = led(3)
     bench.join("d")
     bench.down = {"d"}
@@ -101,7 +101,7 @@ def test_a_learner_neither_stands_nor_counts() -> None:
     assert bench.applied["c"][-1].data == b"y"
 
 
-def test_a_node_that_joins_waits_for_a_leader_whatever_happens() -> None:
+def test_joining_node_never_campaigns_before_it_is_added() -> None:
     bench = led(1)
     bench.join("b")
     bench.pass_time(20 * TIMEOUT)
@@ -111,7 +111,7 @@ def test_a_node_that_joins_waits_for_a_leader_whatever_happens() -> None:
     assert voters(bench, "b") == {"a", "b"}
 
 
-def test_a_removed_follower_learns_of_it_and_is_quiet() -> None:
+def test_removed_follower_learns_of_removal_and_stops_sending() -> None:
     bench = led(3)
     bench.nodes["a"].remove_member("c", bench.now)
     bench.settle()
@@ -123,7 +123,7 @@ def test_a_removed_follower_learns_of_it_and_is_quiet() -> None:
     assert bench.nodes["a"].is_established_leader
 
 
-def test_a_removed_node_that_missed_it_is_told_when_it_asks_for_votes() -> None:
+def test_node_that_missed_its_removal_is_notified_when_it_campaigns() -> None:
     bench = led(3)
     bench.down = {"c"}
     bench.nodes["a"].remove_member("c", bench.now)
@@ -138,8 +138,8 @@ def test_a_removed_node_that_missed_it_is_told_when_it_asks_for_votes() -> None:
     assert not any("c" in {sender, to} for sender, to, _ in bench.sent)
 
 
-def test_the_caller_learns_that_its_node_was_removed() -> None:
-    """Else nobody tells the operator."""
+def test_ready_reports_membership_change_when_node_is_removed() -> None:
+    """Otherwise the operator would not be notified."""
     bench = led(3)
     bench.down = {"c"}
     bench.nodes["a"].remove_member("c", bench.now)
@@ -152,8 +152,8 @@ def test_the_caller_learns_that_its_node_was_removed() -> None:
     assert bench.nodes["c"].ready().members_changed
 
 
-def test_a_removed_node_with_entries_of_its_own_is_told_too() -> None:
-    """It led for a moment, before anything was proven."""
+def test_removed_node_with_divergent_log_is_notified() -> None:
+    """The node was briefly leader, before anything was prepared."""
     logs = {"a": entries(1, 2, 2, 2), "b": entries(1, 2, 2, 2), "c": entries(1, 3, 3, 3, 3)}
     bench = Bench(3, logs, {name: HardState(4) for name in "abc"})
     bench.down = {"c"}
@@ -165,7 +165,7 @@ def test_a_removed_node_with_entries_of_its_own_is_told_too() -> None:
     assert voters(bench, "c") == set("ab")
 
 
-def test_a_removed_node_that_missed_it_disturbs_nobody() -> None:
+def test_node_that_missed_its_removal_does_not_disrupt_leader() -> None:
     """Thesis, 4.2.3."""
     bench = led(4)
     bench.down = {"d"}
@@ -179,7 +179,7 @@ def test_a_removed_node_that_missed_it_disturbs_nobody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "down", "removed", "named"),
+    ("size", "down", "removed", "unreachable"),
     [
         (3, "c", "b", "c"),
         (3, "c", "a", "c"),
@@ -191,25 +191,27 @@ def test_a_removed_node_that_missed_it_disturbs_nobody() -> None:
         (2, "", "a", None),
     ],
 )
-def test_a_removal_leaves_a_majority_that_is_up(size: int, down: str, removed: str, named: str | None) -> None:
+def test_removal_is_rejected_if_it_leaves_no_live_quorum(
+    size: int, down: str, removed: str, unreachable: str | None
+) -> None:
     bench = led(size)
     bench.down = set(down)
     bench.pass_time(3 * TIMEOUT)
     a = bench.nodes["a"]
-    if named is not None:
-        with pytest.raises(OperatorError, match=f"the cluster would stop, .* does not hear {named}. If"):
+    if unreachable is not None:
+        with pytest.raises(OperatorError, match=rf"lose its quorum.* can't reach {unreachable}\."):
             a.remove_member(removed, bench.now)
     else:
         a.remove_member(removed, bench.now)
     bench.pass_time(5 * TIMEOUT)
     (leader,) = bench.leaders()
-    assert (removed in voters(bench, leader)) == (named is not None)
+    assert (removed in voters(bench, leader)) == (unreachable is not None)
     bench.propose(leader, b"goes on")
     assert bench.data(leader)[-1:] == [b"goes on"]
 
 
-def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
-    """Thesis, 4.2.2: a majority of those who stay must hold it."""
+def test_removed_leader_leads_until_removal_is_committed() -> None:
+    """Thesis, 4.2.2: a majority of the remaining voters must have the entry."""
     bench = led(3)
     a = bench.nodes["a"]
     bench.down = {"c"}
@@ -224,7 +226,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     assert any(bench.nodes[name].is_established_leader for name in "bc")
 
 
-def test_a_node_whose_removal_is_not_committed_is_still_needed() -> None:
+def test_node_still_votes_while_its_removal_is_uncommitted() -> None:
     """Thesis, 4.2.2: only a holds the entry, and b can't win without a's vote."""
     bench = led(2)
     bench.down = {"b"}
@@ -242,27 +244,27 @@ def test_a_node_whose_removal_is_not_committed_is_still_needed() -> None:
     assert voters(bench, "a") == voters(bench, "b")
 
 
-# --- one change after another -----------------------------------------------------------------------------------------
+# --- one change at a time ---------------------------------------------------------------------------------------------
 
 
-def test_a_change_counts_once_it_is_committed_and_the_members_before_commit_it() -> None:
+def test_change_takes_effect_when_committed_by_previous_voters() -> None:
     raft = leading(4)
     accept(raft, "b", "c")
     raft.remove_member("d", T0)
     accept(raft, "b")
     assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abcd"), members(4))
-    assert raft.log.membership == members(3), "of whom a and b are a majority"
+    assert raft.log.membership == members(3), "a and b are a majority only of the new membership"
     accept(raft, "c")
     assert (set(raft.voters.voters), raft.log.committed_membership) == (set("abc"), members(3))
 
 
-def test_one_change_at_a_time() -> None:
-    """Thesis, 4.1: only so do any two majorities share a node."""
+def test_concurrent_membership_change_is_rejected() -> None:
+    """Thesis, 4.1: this guarantees that any two majorities overlap."""
     bench = led(3)
     a = bench.nodes["a"]
     bench.join("d")
     a.add_learner("d", "d", bench.now)  # not committed yet: nothing was delivered
-    with pytest.raises(OperatorError, match="under way"):
+    with pytest.raises(OperatorError, match="in progress"):
         a.add_learner("e", "e", bench.now)
     bench.settle()
     a.remove_member("b", bench.now)
@@ -270,7 +272,7 @@ def test_one_change_at_a_time() -> None:
 
 
 def signs(raft: Raft) -> list[int]:
-    """Return the entries up to which a core has signed what it says now."""
+    """Drain a core's output, and return the indices of the log points that it signed."""
     return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
@@ -278,7 +280,7 @@ def changed(index: int, to: Membership) -> Entry:
     return Entry(index, 1, "members", encode_membership(to))
 
 
-def test_nobody_signs_past_a_second_change_before_the_first_is_known_to_be_committed() -> None:
+def test_follower_does_not_sign_second_change_before_first_is_committed() -> None:
     leader, raft = leading(3), core("b", 3)
     leader.propose(b"x", T0)
     follow(raft, "a", 1)
@@ -298,7 +300,7 @@ def test_nobody_signs_past_a_second_change_before_the_first_is_known_to_be_commi
 @pytest.mark.parametrize(
     "to", [membership.make_membership("abcde", bft_mode=False), membership.make_membership("a", bft_mode=False)]
 )
-def test_nobody_signs_a_change_of_two_members_at_once(to: Membership) -> None:
+def test_follower_does_not_sign_change_of_two_members_at_once(to: Membership) -> None:
     leader, raft = leading(3), core("b", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, to)), T0)
@@ -306,16 +308,16 @@ def test_nobody_signs_a_change_of_two_members_at_once(to: Membership) -> None:
 
 
 def with_learner() -> Raft:
-    """Return core a, which has just won term 2; b and c vote, and d does not yet."""
+    """Return core a as the new leader of term 2, with voters b and c, and learner d."""
     return leading(3, [*entries(1), changed(2, Membership(members(3).voters, {"d": "d"}))])
 
 
 def beat(raft: Raft, name: NodeName, now: float = T0) -> None:
-    """Have a follower answer a leader's heartbeat: it has all that the leader has."""
+    """Have a fully caught-up follower reply to a heartbeat."""
     raft.step(name, AppendEntriesReply(raft.term, True, raft.log.last_index, raft.log.commit), Monotonic(now))
 
 
-def test_no_promotion_before_the_first_entry_of_the_term_is_committed() -> None:
+def test_promotion_waits_for_first_commit_of_term() -> None:
     """As for any other change: "bug in single-server membership changes"."""
     raft = with_learner()
     beat(raft, "d")
@@ -325,7 +327,7 @@ def test_no_promotion_before_the_first_entry_of_the_term_is_committed() -> None:
     assert set(raft.log.membership.voters) == set("abcd")
 
 
-def test_no_promotion_beside_another_change() -> None:
+def test_promotion_waits_for_pending_membership_change() -> None:
     raft = with_learner()
     accept(raft, "b", "c")
     raft.remove_member("c", T0)
@@ -336,8 +338,8 @@ def test_no_promotion_beside_another_change() -> None:
     assert set(raft.log.membership.voters) == set("abd")
 
 
-def test_a_learner_that_is_down_is_not_promoted() -> None:
-    """It would count for the majority that it is missing from."""
+def test_unresponsive_learner_is_not_promoted() -> None:
+    """It would increase the quorum size without being able to vote."""
     raft = with_learner()
     beat(raft, "d")
     for tenth in range(26):
@@ -349,7 +351,7 @@ def test_a_learner_that_is_down_is_not_promoted() -> None:
     assert set(raft.log.membership.voters) == set("abcd")
 
 
-def test_a_snapshot_tells_of_committed_members_only() -> None:
+def test_snapshot_contains_only_committed_membership() -> None:
     bench = led(3)
     bench.nodes["a"].add_learner("d", "d", bench.now)
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"", keep=0)
@@ -359,37 +361,37 @@ def test_a_snapshot_tells_of_committed_members_only() -> None:
     assert bench.nodes["a"].log.membership.names == set("abcd")
 
 
-def test_no_change_before_the_first_entry_of_the_term_is_committed() -> None:
+def test_membership_change_is_rejected_before_first_commit_of_term() -> None:
     """Ongaro, raft-dev, 10 July 2015: "bug in single-server membership changes"."""
     raft = leading(4, entries(1), HardState(1, commit=1))
-    with pytest.raises(OperatorError, match="only just began"):
+    with pytest.raises(OperatorError, match="only just elected"):
         raft.add_learner("e", "e", T0)
     accept(raft, "b", "c")
     raft.add_learner("e", "e", T0)
 
 
-def test_what_can_not_be_is_refused_in_a_sentence() -> None:
+def test_invalid_membership_changes_raise_operator_error() -> None:
     bench = led(3)
     a, b = bench.nodes["a"], bench.nodes["b"]
     attempts: list[tuple[Callable[[], None], str]] = [
-        (lambda: a.add_learner("b", "b", bench.now), "b is a member of the cluster already"),
+        (lambda: a.add_learner("b", "b", bench.now), "b is already a member"),
         (lambda: a.remove_member("z", bench.now), "z is not a member"),
-        (lambda: b.add_learner("d", "d", bench.now), "does not lead"),
-        (lambda: b.remove_member("a", bench.now), "does not lead"),
-        (lambda: a.add_learner("d", "p" * 301, bench.now), "its address has at most 300"),
-        (lambda: a.add_learner("D", "d", bench.now), "a DNS name in small letters"),
-        (lambda: led(1).nodes["a"].remove_member("a", T0), "the last node that votes"),
+        (lambda: b.add_learner("d", "d", bench.now), "not the leader"),
+        (lambda: b.remove_member("a", bench.now), "not the leader"),
+        (lambda: a.add_learner("d", "p" * 301, bench.now), "at most 300"),
+        (lambda: a.add_learner("D", "d", bench.now), "lowercase DNS name"),
+        (lambda: led(1).nodes["a"].remove_member("a", T0), "last voter"),
     ]
     for change, sentence in attempts:
         with pytest.raises(OperatorError, match=sentence):
             change()
     a.resign(bench.now)
-    with pytest.raises(OperatorError, match="handing over"):
+    with pytest.raises(OperatorError, match="transferring leadership"):
         a.add_learner("d", "d", bench.now)
 
 
-def test_a_membership_that_is_overwritten_counts_no_more() -> None:
-    """Thesis, 4.1: a server falls back to the membership before, if the entry is removed from its log."""
+def test_overwritten_membership_entry_reverts_to_previous_membership() -> None:
+    """Thesis, 4.1."""
     leader, raft = leading(3), core("b", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2), changed(3, members(4))), T0)
@@ -401,7 +403,7 @@ def test_a_membership_that_is_overwritten_counts_no_more() -> None:
     assert not raft.ready().members_changed
 
 
-def test_the_members_survive_a_restart() -> None:
+def test_membership_survives_restart() -> None:
     bench = led(4)
     bench.nodes["a"].remove_member("d", bench.now)
     bench.settle()
@@ -409,23 +411,23 @@ def test_the_members_survive_a_restart() -> None:
     assert (voters(bench, "b"), bench.nodes["b"].log.membership) == (set("abc"), members(3))
 
 
-def test_a_membership_that_is_none_is_refused() -> None:
+def test_malformed_membership_is_rejected() -> None:
     for bad in (Membership({}), Membership({"a": "a"}, {"a": "a"})):
-        with pytest.raises(RemoteError, match="without a voter, or with a node in both"):
+        with pytest.raises(RemoteError, match="without a voter"):
             decode_membership(Entry(1, 1, "members", encode_membership(bad)))
-    with pytest.raises(RemoteError, match="holds none"):
+    with pytest.raises(RemoteError, match="malformed membership"):
         decode_membership(Entry(1, 1, "members", b"\xff"))
 
 
-def test_a_hundred_members_fit_into_an_entry() -> None:
+def test_hundred_members_fit_in_one_entry() -> None:
     assert decode_membership(Entry(1, 1, "members", encode_membership(check_size(MANY)))) == MANY
     compressed = zlib.compress(msgspec.msgpack.encode(MANY), level=9)
     assert decode_membership(Entry(1, 1, "members", compressed)) == MANY, "as earlier versions wrote it"
 
 
-def test_more_members_than_an_entry_carries_are_refused_in_a_sentence() -> None:
+def test_membership_larger_than_entry_limit_raises_operator_error() -> None:
     too_many = Membership({f"node{number}": "a" * 300 for number in range(1000)})
-    with pytest.raises(OperatorError, match=r"of 1000 members would take .* the cluster is full"):
+    with pytest.raises(OperatorError, match=r"1000 members .* the cluster is full"):
         check_size(too_many)
 
 
@@ -440,12 +442,12 @@ def test_more_members_than_an_entry_carries_are_refused_in_a_sentence() -> None:
         b"x",
     ],
 )
-def test_a_compressed_entry_that_holds_none_is_refused_whatever_it_unpacks_to(data: bytes) -> None:
-    with pytest.raises(RemoteError, match="an entry of kind members that holds none"):
+def test_malformed_compressed_membership_is_rejected(data: bytes) -> None:
+    with pytest.raises(RemoteError, match="malformed membership"):
         decode_membership(Entry(1, 1, "members", data))
 
 
-def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
+def test_leader_replicates_initial_membership_to_hundred_members() -> None:
     raft = Raft(
         node="node0",
         bootstrap=MANY,
@@ -458,7 +460,7 @@ def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
     )
     others = sorted(MANY.voters.keys() - {"node0"})
     raft.tick(raft.next_deadline)
-    for _ in ("trial", "election"):
+    for _ in ("pre-vote", "election"):
         grant(raft, *others[:50])
     raft.ready()
     for follower in others:
@@ -475,12 +477,12 @@ def test_a_leader_of_a_hundred_tells_them_all_who_they_are() -> None:
     assert raft.log.commit == raft.log.last_index == 2
 
 
-# --- who was away, and who is new -------------------------------------------------------------------------------------
+# --- returning and joining nodes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("again", [False, True])
-def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool) -> None:
-    """Each change is shown by the signatures of the voters before it."""
+@pytest.mark.parametrize("restart", [False, True])
+def test_node_that_missed_membership_changes_catches_up(restart: bool) -> None:
+    """Each change is certified by the previous voters."""
     bench = led(7)
     bench.down = {"g"}
     for name in "bcd":
@@ -491,9 +493,9 @@ def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool
     bench.nodes[leader].enable_bft(bench.now)
     bench.pass_time(2 * TIMEOUT)
     assert voters(bench, "g") == set("abcdefg")
-    if again:
+    if restart:
         bench.start("g")
-    bench.down = set(bench.nodes) - set("aefg")  # who was removed does not help
+    bench.down = set(bench.nodes) - set("aefg")  # the removed nodes can't help
     bench.sent.clear()
     bench.pass_time(2 * TIMEOUT)
     assert any(to == "g" and isinstance(message, CertifiedConfigChange) for _, to, message in bench.sent)
@@ -502,11 +504,11 @@ def test_a_node_that_was_away_while_the_voters_changed_follows_again(again: bool
     assert (bench.nodes["g"].voters, bench.data("g")) == (membership.make_membership("aefg"), [b"x"])
 
 
-@pytest.mark.parametrize("told_guarded", [False, True])
-def test_a_node_that_joins_believes_only_a_quorum_of_the_members_that_its_operator_named(told_guarded: bool) -> None:
+@pytest.mark.parametrize("configured_bft", [False, True])
+def test_joining_node_trusts_only_quorum_of_configured_members(configured_bft: bool) -> None:
     bench = led(3)
     bench.join("d")
-    bench.replace_disk("d", Disk(members(3, guarded=told_guarded)))
+    bench.replace_disk("d", Disk(members(3, guarded=configured_bft)))
     d, key = bench.nodes["d"], members(3).key
     for claimed, signers in (
         (key, "a"),
@@ -521,14 +523,14 @@ def test_a_node_that_joins_believes_only_a_quorum_of_the_members_that_its_operat
     assert (d.leader, voters(bench, "d")) == ("a", set("abcd"))
 
 
-# --- members that lie -------------------------------------------------------------------------------------------------
+# --- BFT mode ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_guarded_cluster_needs_larger_quorums_for_ever() -> None:
+def test_enabling_bft_permanently_increases_quorum() -> None:
     bench = led(5)
     bench.nodes["a"].enable_bft(bench.now)
     bench.pass_time(TIMEOUT)
-    with pytest.raises(OperatorError, match="bears members that lie already"):
+    with pytest.raises(OperatorError, match="already enabled"):
         bench.nodes["a"].enable_bft(bench.now)
     bench.down = {"e"}
     bench.propose("a", b"four of five")
@@ -544,11 +546,11 @@ def test_a_guarded_cluster_needs_larger_quorums_for_ever() -> None:
     assert all(bench.nodes[name].voters == members(4, guarded=True) for name in "abcd")
 
 
-def test_a_cluster_is_not_guarded_while_too_few_members_are_up() -> None:
+def test_enabling_bft_is_rejected_while_too_few_members_are_up() -> None:
     bench = led(5)
     bench.down = {"d", "e"}
     bench.pass_time(3 * TIMEOUT)
-    with pytest.raises(OperatorError, match=r"because 4 of its 5 voting members must be up .* does not hear d, e"):
+    with pytest.raises(OperatorError, match=r"4 of its 5 voters .* can't reach d, e"):
         bench.nodes["a"].enable_bft(bench.now)
     bench.down = {"e"}
     bench.pass_time(TIMEOUT)
@@ -557,7 +559,7 @@ def test_a_cluster_is_not_guarded_while_too_few_members_are_up() -> None:
     assert bench.nodes["a"].voters.guarded
 
 
-def test_a_cluster_becomes_guarded_only_with_as_many_as_it_needs_then() -> None:
+def test_leader_requires_bft_quorum_to_commit_enabling_bft() -> None:
     raft = leading(5)
     accept(raft, "b", "c", "d")
     raft.enable_bft(T0)
@@ -567,7 +569,7 @@ def test_a_cluster_becomes_guarded_only_with_as_many_as_it_needs_then() -> None:
     assert raft.voters.guarded
 
 
-def test_nobody_signs_that_a_cluster_is_guarded_no_more() -> None:
+def test_follower_rejects_config_change_that_disables_bft() -> None:
     bench = Bench(4, guarded=True)
     bench.stand("a")
     b = bench.nodes["b"]
@@ -593,17 +595,17 @@ def certified_change(kind: EntryKind, new: Membership, by: Membership) -> Certif
         ("members", members(4, guarded=False)),
     ],
 )
-def test_a_certified_entry_that_is_no_single_change_of_the_voters_is_rejected(kind: EntryKind, new: Membership) -> None:
+def test_certified_entry_that_is_not_single_voter_change_is_rejected(kind: EntryKind, new: Membership) -> None:
     raft = Bench(4, guarded=True).nodes["b"]
     before = raft.voters
-    with pytest.raises(RemoteError, match="a change of the members"):
+    with pytest.raises(RemoteError, match="a membership change"):
         raft.step("a", certified_change(kind, new, before), T0)
     assert raft.voters == before
     raft.step("a", certified_change("members", members(3, guarded=True), before), T0)
     assert set(raft.voters.voters) == set("abc")
 
 
-def test_the_former_voters_certify_no_change_that_is_two_steps_from_the_present_ones() -> None:
+def test_former_voters_cannot_certify_change_two_steps_from_current_voters() -> None:
     raft = Bench(4, guarded=True).nodes["b"]
     former = raft.voters
     raft.step("a", certified_change("members", members(5, guarded=True), former), T0)
@@ -614,7 +616,7 @@ def test_the_former_voters_certify_no_change_that_is_two_steps_from_the_present_
     assert set(raft.voters.voters) == set("abcde")
 
 
-def test_a_node_that_missed_changes_of_version_0_1_accepts_the_next_certified_one() -> None:
+def test_node_that_missed_changes_in_version_0_1_accepts_next_certified_change() -> None:
     raft = core("b", 3)
     raft.step("a", certified_change("members", members(5), by=members(4)), T0)
     assert set(raft.voters.voters) == set("abcde")

@@ -1,7 +1,7 @@
-"""Sentences and figures of the Raft paper; named after etcd's ``raft_paper_test.go``, which does the same.
+"""Statements and figures of the Raft paper, following etcd's ``raft_paper_test.go``.
 
-Elsewhere: figure 7 with all six followers at once, and figure 8 (c) (``test_replication``); figure 13
-(``test_snapshots``). No meaning here: figures 10 and 11 (joint consensus; one member changes at a time instead).
+Covered elsewhere: figure 7 with all six followers at once, and figure 8 (c) (``test_replication``); figure 13
+(``test_snapshots``). Not applicable: figures 10 and 11 (joint consensus; here one member changes at a time).
 """
 
 from collections import Counter
@@ -47,7 +47,7 @@ from tests.unit.raft.test_replication import FIGURE_7
 
 
 def said(raft: Raft) -> list[tuple[str, RaftMessage]]:
-    """Return what a core wants to send."""
+    """Drain a core's output, and return its messages."""
     return list(raft.ready().messages)
 
 
@@ -56,7 +56,7 @@ def terms(log: list[Entry] | tuple[Entry, ...]) -> list[Term]:
 
 
 def follower() -> Raft:
-    """Return core a, which b leads in term 1."""
+    """Return core a, following b in term 1."""
     raft = core("a", 3)
     follow(raft, "b", 1)
     raft.ready()
@@ -64,7 +64,7 @@ def follower() -> Raft:
 
 
 def asks(raft: Raft) -> list[tuple[str, Term, bool]]:
-    """Return whom a core asks for a vote, for which term, and whether that is a trial."""
+    """Drain a core's output, and return (recipient, term, is pre-vote) for each vote request."""
     return [(to, message.term, message.trial) for to, message in said(raft) if isinstance(message, RequestVote)]
 
 
@@ -90,12 +90,12 @@ def test_reject_stale_term_message() -> None:
 
 
 def test_start_as_follower() -> None:
-    """etcd ``TestStartAsFollower``; section 5.2. So does a node that led when it ended."""
+    """etcd ``TestStartAsFollower``; section 5.2. This includes a restarted leader."""
     assert core("a", 3).role is Role.FOLLOWER
     assert led(3).start("a").role is Role.FOLLOWER
 
 
-def test_leader_bcast_beat() -> None:
+def test_leader_broadcasts_heartbeats() -> None:
     """etcd ``TestLeaderBcastBeat``; section 5.2."""
     raft = leading(3)
     accept(raft, "b", "c")
@@ -108,11 +108,11 @@ def test_leader_bcast_beat() -> None:
 
 
 @pytest.mark.parametrize("state", ["follower", "candidate"])
-def test_nonleader_start_election(state: str) -> None:
+def test_nonleader_starts_election_on_timeout(state: str) -> None:
     """etcd ``TestFollowerStartElection``, ``TestCandidateStartNewElection``; section 5.2, with PreVote before."""
     raft = follower() if state == "follower" else in_state(state)
     raft.tick(election_due(raft))
-    assert (raft.role, raft.term) == (Role.CANDIDATE, 1), "asking costs no term"
+    assert (raft.role, raft.term) == (Role.CANDIDATE, 1), "a pre-vote does not increase the term"
     assert asks(raft) == [("b", 2, True), ("c", 2, True)]
     grant(raft, "b")
     assert (raft.role, raft.term) == (Role.CANDIDATE, 2)
@@ -137,7 +137,7 @@ def test_nonleader_start_election(state: str) -> None:
     ],
 )
 def test_leader_election_in_one_round_rpc(size: int, votes: dict[str, bool], role: Role) -> None:
-    """etcd ``TestLeaderElectionInOneRoundRPC``; section 5.2: won, lost, or unclear."""
+    """etcd ``TestLeaderElectionInOneRoundRPC``; section 5.2: won, lost, or undecided."""
     raft = candidate(size)
     for voter, granted in votes.items():
         if granted:
@@ -151,8 +151,8 @@ def test_leader_election_in_one_round_rpc(size: int, votes: dict[str, bool], rol
     ("voted_for", "sender", "granted"),
     [(None, "b", True), (None, "c", True), ("b", "b", True), ("c", "c", True), ("b", "c", False), ("c", "b", False)],
 )
-def test_follower_vote(voted_for: str | None, sender: str, granted: bool) -> None:
-    """etcd ``TestFollowerVote``; section 5.2: at most one candidate a term, first come, first served."""
+def test_follower_votes_for_at_most_one_candidate_per_term(voted_for: str | None, sender: str, granted: bool) -> None:
+    """etcd ``TestFollowerVote``; section 5.2: first come, first served."""
     raft = core("a", 3, state=HardState(1, voted_for))
     raft.step(sender, request(raft, sender, 1), T0)
     ready = raft.ready()
@@ -162,7 +162,7 @@ def test_follower_vote(voted_for: str | None, sender: str, granted: bool) -> Non
 
 
 @pytest.mark.parametrize("term", [1, 2])
-def test_candidate_fallback(term: Term) -> None:
+def test_candidate_reverts_to_follower_on_discovering_leader(term: Term) -> None:
     """etcd ``TestCandidateFallback``; section 5.2: a leader of its term, or a later one, is legitimate."""
     raft = candidate(3)
     vote = RequestVoteReply(1, False, True, signed(asked(raft).to_vote("a"), "c").signatures["c"])
@@ -183,12 +183,12 @@ def test_nonleader_election_timeout_randomized() -> None:
                 now = election_due(raft)
                 raft.tick(now)
             seen[int((election_due(raft) - now) / TIMEOUT * 10)] += 1
-        assert set(seen) == set(range(10, 20)), "from one timeout to two, every part of it"
+        assert set(seen) == set(range(10, 20)), "spread over the whole range from one to two timeouts"
         assert max(seen.values()) < 100
 
 
-def test_nonleaders_election_timeout_nonconflict() -> None:
-    """etcd ``TestFollowersElectionTimeoutNonconflict``, ``TestCandidates...``; section 5.2: mostly one stands alone."""
+def test_election_timeouts_rarely_collide() -> None:
+    """etcd ``TestFollowersElectionTimeoutNonconflict``, ``TestCandidates...``; section 5.2."""
     rafts = [core(name, 5) for name in "abcd"]
     conflicts = 0
     for raft in rafts:
@@ -248,7 +248,7 @@ def test_leader_commit_entry() -> None:
         (5, "bcde", True),
     ],
 )
-def test_leader_acknowledge_commit(size: int, acceptors: str, committed: bool) -> None:
+def test_leader_commits_once_majority_acknowledges(size: int, acceptors: str, committed: bool) -> None:
     """etcd ``TestLeaderAcknowledgeCommit``; section 5.3."""
     raft = leading(size)
     accept(raft, *"bcdefg"[: size - 1])
@@ -257,8 +257,8 @@ def test_leader_acknowledge_commit(size: int, acceptors: str, committed: bool) -
     assert raft.log.commit == (3 if committed else 2)
 
 
-def test_leader_commits_what_followers_hold_whose_messages_ended_elsewhere() -> None:
-    """Section 5.3: an entry is committed once it is on a majority. Under load each follower gets other batches."""
+def test_leader_commits_when_followers_acknowledge_different_indices() -> None:
+    """Section 5.3: an entry is committed once it is on a majority. Under load, followers get different batches."""
     raft = leading(5)
     accept(raft, *"bcde")
     raft.propose(b"x", T0)
@@ -270,7 +270,7 @@ def test_leader_commits_what_followers_hold_whose_messages_ended_elsewhere() -> 
 
 @pytest.mark.parametrize("before", [(), (2,), (1, 2), (1,)])
 def test_leader_commit_preceding_entries(before: tuple[Term, ...]) -> None:
-    """etcd ``TestLeaderCommitPrecedingEntries``; section 5.3: also those that earlier leaders made."""
+    """etcd ``TestLeaderCommitPrecedingEntries``; section 5.3: including entries from earlier leaders."""
     raft = leading(3, entries(*before), HardState(2))
     raft.propose(b"x", T0)
     accept(raft, "b")
@@ -299,8 +299,10 @@ def test_follower_commit_entry(count: int, commit: int) -> None:
         (3, 2, AppendEntriesReply(2, False, 3, 0, (2, 2))),
     ],
 )
-def test_follower_check_msg_app(index: int, term: Term, reply: AppendEntriesReply) -> None:
-    """etcd ``TestFollowerCheckMsgApp``; section 5.3: refused unless the entry before is there, with that term."""
+def test_follower_rejects_append_without_matching_previous_entry(
+    index: int, term: Term, reply: AppendEntriesReply
+) -> None:
+    """etcd ``TestFollowerCheckMsgApp``; section 5.3."""
     raft = core("a", 3, entries(1, 2), HardState(2, commit=1))
     follow(raft, "b", 2)
     raft.step("b", AppendEntries(2, unchained_point((term, index)), raft.voters.key), T0)
@@ -320,7 +322,7 @@ def test_follower_check_msg_app(index: int, term: Term, reply: AppendEntriesRepl
 def test_follower_append_entries(
     previous: int, new: tuple[Term, ...], log: list[Term], truncated: int | None, saved: list[Term]
 ) -> None:
-    """etcd ``TestFollowerAppendEntries``; section 5.3: a conflict deletes, and nothing else does."""
+    """etcd ``TestFollowerAppendEntries``; section 5.3: only a conflict deletes entries."""
     raft = core("a", 3, entries(1, 2))
     follow(raft, "b", 5)
     raft.step("b", appended(raft, *entries(*[0] * previous, *new)[previous:], after=previous), T0)
@@ -331,7 +333,7 @@ def test_follower_append_entries(
 
 @pytest.mark.parametrize("which", FIGURE_7)
 def test_leader_sync_follower_log(which: str) -> None:
-    """etcd ``TestLeaderSyncFollowerLog``; section 5.3, figure 7: each alone, with a third node that votes."""
+    """etcd ``TestLeaderSyncFollowerLog``; section 5.3, figure 7: one follower at a time, with a third voter."""
     log = entries(1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     bench = Bench(3, {"a": log, "b": entries(*FIGURE_7[which])}, {"c": HardState(7)})
     for _ in range(3):
@@ -348,8 +350,8 @@ def test_leader_sync_follower_log(which: str) -> None:
 
 
 @pytest.mark.parametrize("log", [(1,), (1, 2)])
-def test_vote_request(log: tuple[Term, ...]) -> None:
-    """etcd ``TestVoteRequest``; section 5.4.1: what the candidate's log ends with goes to all others."""
+def test_vote_request_carries_last_log_term_and_index(log: tuple[Term, ...]) -> None:
+    """etcd ``TestVoteRequest``; section 5.4.1."""
     raft = core("a", 3, entries(*log))
     raft.tick(raft.next_deadline)
     grant(raft, "c")
@@ -357,8 +359,8 @@ def test_vote_request(log: tuple[Term, ...]) -> None:
     assert requests == [(to, log[-1], len(log)) for to in "bcbc"]
 
 
-def test_vote_request_shows_what_is_proven() -> None:
-    """So section 5.4.1 holds against liars too: a voter needs to believe nothing of the candidate's log."""
+def test_vote_request_carries_prepared_point_and_qc() -> None:
+    """This extends section 5.4.1 to Byzantine candidates: a voter need not trust claims about their logs."""
     bench = led(3)
     a, b = bench.nodes["a"], bench.nodes["b"]
     b.tick(election_due(b))
@@ -380,7 +382,9 @@ def test_vote_request_shows_what_is_proven() -> None:
         ((2, 2), 1, 1, False),
     ],
 )
-def test_voter(log: tuple[Term, ...], last_term: Term, last_index: int, granted: bool) -> None:
+def test_voter_rejects_candidate_with_less_up_to_date_log(
+    log: tuple[Term, ...], last_term: Term, last_index: int, granted: bool
+) -> None:
     """etcd ``TestVoter``; section 5.4.1."""
     raft = core("a", 3, entries(*log))
     raft.step("b", request(raft, "b", 3, end=(last_term, last_index)), T0)
@@ -396,7 +400,7 @@ def test_leader_only_commits_log_from_current_term(acknowledged: int, commit: in
 
 
 @pytest.mark.parametrize("replicated", [False, True])
-def test_figure_8_to_its_end(replicated: bool) -> None:
+def test_figure_8_old_entry_survives_only_if_current_term_entry_is_committed(replicated: bool) -> None:
     """Figure 8: (c), then (d) if the leader's own entry is not on a majority when it crashes, else (e)."""
     logs = {"a": entries(1, 2), "b": entries(1, 2), "c": entries(1), "d": entries(1), "e": entries(1, 3)}
     voted = dict.fromkeys("cd", HardState(3, "e"))
@@ -412,7 +416,7 @@ def test_figure_8_to_its_end(replicated: bool) -> None:
         bench.nodes[name].step("a", appended(bench.nodes[name], old, after=1), bench.now)
     bench.settle()
     assert [bench.disks[name].entries[1] for name in "abc"] == [old] * 3
-    assert a.log.commit == 0, "and is not committed all the same"
+    assert a.log.commit == 0, "the entry is on a majority, but not committed"
     if replicated:
         bench.lost = lambda _sender, _to, _message: False
         bench.propose("a", b"of term 4")
@@ -421,19 +425,19 @@ def test_figure_8_to_its_end(replicated: bool) -> None:
     for _ in range(6):
         bench.stand("e")
     survived = [bench.disks[name].entries[1].term for name in "bc"]
-    if replicated:  # (e): nobody without it can win any more
+    if replicated:  # (e): a node without the entry can't win
         assert (bench.nodes["e"].role is Role.LEADER, survived) == (False, [2, 2])
     else:  # (d): overwritten
         assert (bench.nodes["e"].is_established_leader, survived) == (True, [3, 3])
 
 
-def test_timing_requirement() -> None:
+def test_default_election_timeout_exceeds_three_heartbeats() -> None:
     """Section 5.6: the defaults leave room for lost heartbeats, and the broadcast time is far below them."""
     assert 3 * HEARTBEAT < TIMEOUT
 
 
 def test_idempotent_retries() -> None:
-    """Section 5.5: a follower or candidate that gets the same request again does nothing new."""
+    """Section 5.5: a repeated request has no further effect."""
     raft = follower()
     message = appended(raft, Entry(1, 1, "leads", b"b"), Entry(2, 1, "data", b"x"))
     raft.step("b", message, Monotonic(0.1))

@@ -1,4 +1,4 @@
-"""A new cluster out of what one node knows: all that may have been committed, and nothing that the old one signed."""
+"""Forcing a new cluster from one node: it keeps all possibly committed entries, and ignores the old cluster's QCs."""
 
 import random
 from itertools import accumulate
@@ -24,11 +24,11 @@ OLD = membership.make_membership("abcde")
 ENTRIES = (Entry(1, 3, "leads", b"a"), *(Entry(index, 3, "data", b"%d" % index) for index in range(2, 6)))
 MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 LATER = Entry(4, 4, "leads", b"b")
-"""Of a later leader, in the place of an entry that a quorum held."""
+"""An entry from a later leader that overwrites a prepared entry."""
 
 
 def signed(claim: Vote) -> QuorumCertificate:
-    """Return a claim with the signatures of a quorum of the old cluster."""
+    """Return a certificate signed by a quorum of the old cluster."""
     return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "abcd"})
 
 
@@ -40,23 +40,23 @@ def data(log: Log) -> list[bytes]:
     return [entry.data for entry in log.drain_committed()[1]]
 
 
-def test_what_a_quorum_held_is_known_and_what_only_this_node_has_is_not() -> None:
+def test_recovery_keeps_prepared_entries_and_drops_later_ones() -> None:
     log = recover_log(HardState(3, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
     assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
-def test_what_a_quorum_held_is_brought_back() -> None:
+def test_recovery_restores_overwritten_prepared_entries() -> None:
     log = recover_log(
         HardState(4, commit=2, proof=held(MARKS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
     )
     assert (log.last_point, data(log)) == (MARKS[4], [b"a", b"2", b"3", b"4"])
 
 
-def test_where_nothing_was_ever_signed_all_may_be_committed() -> None:
+def test_recovery_keeps_whole_log_if_nothing_was_prepared() -> None:
     assert recover_log(HardState(3, commit=2), PersistedLog(ENTRIES)).last_point == MARKS[5]
 
 
-def test_a_log_that_contradicts_what_was_signed_is_refused() -> None:
+def test_recovery_rejects_log_that_conflicts_with_prepare_qc() -> None:
     state = HardState(4, commit=4, proof=held(MARKS[4]), entries=())
     with pytest.raises(ValueError, match="entry 4 of term 3, which a quorum has signed"):
         recover_log(state, PersistedLog((*ENTRIES[:3], LATER)))
@@ -83,7 +83,7 @@ def node(name: str, state: HardState, compaction: Compaction) -> Raft:
     )
 
 
-def test_its_only_member_leads_at_once_and_commits() -> None:
+def test_single_member_of_new_cluster_leads_and_commits_immediately() -> None:
     raft = node("a", *begun(membership.make_membership("a")))
     raft.tick(T0)
     assert (raft.role, raft.term) == (Role.LEADER, RECOVERY_TERM_STEP + 1)
@@ -98,8 +98,8 @@ def test_its_only_member_leads_at_once_and_commits() -> None:
     "members", [membership.make_membership("abc"), OLD], ids=["others", "the same names as before"]
 )
 @pytest.mark.parametrize("kind", ["trial", "vote", "held", "sure"])
-def test_nothing_that_the_old_cluster_signed_counts_in_the_new_one(members: Membership, kind: str) -> None:
-    """Not even if machines with the former names have joined it, so that the same names vote."""
+def test_new_cluster_ignores_qcs_of_old_cluster(members: Membership, kind: str) -> None:
+    """This holds even if nodes with the old names have joined, so that the voters are the same."""
     state, compaction = begun(members)
     raft = node("b", state, compaction)
     before = raft.term, raft.log.commit, raft.log.last_point
@@ -111,7 +111,7 @@ def test_nothing_that_the_old_cluster_signed_counts_in_the_new_one(members: Memb
     assert raft.leader is None
 
 
-def test_each_beginning_has_later_terms_than_the_one_before() -> None:
+def test_each_recovery_starts_at_higher_term() -> None:
     state, compaction = begun(membership.make_membership("a"))
     log = recover_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
     force_new_cluster(log, state.term + 12, membership.make_membership("a"))

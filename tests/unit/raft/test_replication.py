@@ -1,4 +1,4 @@
-"""The log: paper 5.3, figures 7 and 8, 5.4.2; the two phases of a commit; what a Ready holds."""
+"""Log replication: paper 5.3, figures 7 and 8, 5.4.2; the prepare and commit phases; the contents of a ``Ready``."""
 
 import contextlib
 
@@ -43,7 +43,7 @@ from tests.unit.raft.harness import (
 )
 
 
-def test_a_proposal_is_committed_on_all() -> None:
+def test_proposal_is_committed_on_all_nodes() -> None:
     bench = Bench(3)
     bench.stand("a")
     assert bench.nodes["a"].propose(b"x", bench.now) == (3, 1)
@@ -53,7 +53,7 @@ def test_a_proposal_is_committed_on_all() -> None:
     assert [log[-1].data for log in bench.applied.values()] == [b"x"] * 3
 
 
-def test_the_largest_proposal_is_taken_and_no_larger_one() -> None:
+def test_proposal_is_accepted_up_to_max_entry_size() -> None:
     bench = led(3)
     with pytest.raises(ValueError, match="262144"):
         bench.nodes["a"].propose(bytes(MAX_ENTRY_BYTES + 1), bench.now)
@@ -71,7 +71,7 @@ FIGURE_7 = {
 }
 
 
-def test_figure_7_all_followers_come_to_the_leaders_log() -> None:
+def test_figure_7_all_followers_converge_on_leader_log() -> None:
     leader = entries(1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     bench = Bench(
         7,
@@ -86,12 +86,12 @@ def test_figure_7_all_followers_come_to_the_leaders_log() -> None:
     assert a.role is Role.LEADER
     assert {raft.log.last_index for raft in bench.nodes.values()} == {12}
     assert all(log == bench.applied["a"] for log in bench.applied.values())
-    # Fast back-off (end of 5.3): a refusal skips a term, not an entry.
+    # Fast back-off (end of 5.3): a rejection skips a whole term, not one entry.
     refusals = [m for _, to, m in bench.sent if to == "a" and isinstance(m, AppendEntriesReply) and not m.accepted]
     assert len([r for r in refusals if r.term == a.term]) <= 12
 
 
-def test_figure_8_an_old_entry_is_not_committed_by_count() -> None:
+def test_figure_8_old_entry_is_not_committed_by_counting_replicas() -> None:
     """Figure 8 (c): the entry of term 2 is on a majority, and could still be overwritten by one of term 3."""
     raft = leading(5, entries(1, 2))
     accept(raft, "b", "c", "d", upto=2)
@@ -103,7 +103,7 @@ def test_figure_8_an_old_entry_is_not_committed_by_count() -> None:
 # --- two phases -------------------------------------------------------------------------------------------------------
 
 
-def test_a_commit_takes_a_majority_that_holds_an_entry_and_one_that_is_sure_of_it() -> None:
+def test_commit_requires_prepare_quorum_and_commit_quorum() -> None:
     raft = leading(5)
     mark = raft.log.last_point
     held, sure = (Vote(kind, raft.voters.key, mark) for kind in ("held", "sure"))
@@ -117,24 +117,24 @@ def test_a_commit_takes_a_majority_that_holds_an_entry_and_one_that_is_sure_of_i
     assert raft.log.commit == mark.index
 
 
-def test_a_follower_commits_what_a_majority_is_sure_of_and_writes_no_commit_alone() -> None:
+def test_follower_commits_on_commit_qc_without_extra_fsync() -> None:
     leader, raft = leading(3), core("b", 3)
     mark, key = leader.log.last_point, leader.voters.key
     proven, committed = signed(Vote("held", key, mark), "a", "c"), signed(Vote("sure", key, mark), "a", "c")
     follow(raft, "a", 1)
     raft.step("a", committed, T0)
-    assert raft.log.commit == 0, "its log does not lead there yet"
+    assert raft.log.commit == 0, "the follower does not have the entries yet"
     raft.step("a", appended(leader, *leader.log.entries(1, 2)), T0)
     assert raft.ready().must_sync
     raft.step("a", proven, T0)
     ready = raft.ready()
-    assert (ready.must_sync, ready.committed) == (True, ()), "a later leader must have what is proven"
+    assert (ready.must_sync, ready.committed) == (True, ()), "the prepared point must be durable for later elections"
     raft.step("a", committed, T0)
     ready = raft.ready()
     assert (ready.must_sync, [entry.index for entry in ready.committed]) == (False, [1, 2])
 
 
-def test_signatures_of_too_few_commit_nothing() -> None:
+def test_qc_with_too_few_valid_signatures_commits_nothing() -> None:
     leader, raft = leading(5), core("b", 5)
     follow(raft, "a", 1)
     raft.step("a", appended(leader, *leader.log.entries(1, 2)), T0)
@@ -147,7 +147,7 @@ def test_signatures_of_too_few_commit_nothing() -> None:
     assert raft.log.commit == 2
 
 
-def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
+def test_node_that_voted_in_later_term_replicates_but_does_not_sign() -> None:
     """A vote is a promise to the candidate: no earlier leader commits anything with this node's help."""
     bench = led(3)
     bench.cut("a", "b")
@@ -167,7 +167,7 @@ def test_who_has_voted_in_a_later_term_reads_along_and_signs_nothing() -> None:
     assert bench.data("a") == []
 
 
-def test_commits_go_on_under_a_load_that_fills_the_window() -> None:
+def test_commits_continue_when_inflight_window_is_full() -> None:
     world = World(0, 5)
     world.faults = Faults(delay=0.05)
     assert world.run_till(lambda: (name := world.leader()) is not None and world.raft(name).is_established_leader, 10)
@@ -179,10 +179,10 @@ def test_commits_go_on_under_a_load_that_fills_the_window() -> None:
     assert world.raft(leader).log.commit > 300
 
 
-# --- entries that come late, twice, or not ----------------------------------------------------------------------------
+# --- delayed, duplicated and lost entries -----------------------------------------------------------------------------
 
 
-def test_a_late_message_removes_nothing() -> None:
+def test_delayed_append_does_not_truncate_log() -> None:
     """Figure 2, AppendEntries receiver, rule 3: only an entry that conflicts is deleted."""
     leader, raft = leading(3), core("b", 3)
     leader.propose(b"x", T0)
@@ -195,7 +195,7 @@ def test_a_late_message_removes_nothing() -> None:
     assert raft.ready().truncate_from is None
 
 
-def test_a_conflict_truncates() -> None:
+def test_conflicting_entry_truncates_log() -> None:
     leader, raft = leading(3, entries(1)), core("b", 3, entries(1, 1, 1, 1))
     follow(raft, "a", 2)
     raft.step("a", appended(leader, *leader.log.entries(2, 2), after=1), T0)
@@ -218,8 +218,8 @@ def test_lost_entries_are_sent_again() -> None:
     assert max(len(encode(message)) for _, _, message in bench.sent) <= MAX_MESSAGE_BYTES
 
 
-def test_keep_alives_tell_only_what_was_acknowledged() -> None:
-    """Sent while the leader's own write is under way, so that a slow disk costs no election."""
+def test_keep_alive_refers_only_to_acknowledged_entries() -> None:
+    """Keep-alives are sent while the leader writes to disk, so that a slow disk causes no election."""
     bench = led(3)
     assert bench.nodes["b"].keep_alive() == []
     a = bench.nodes["a"]
@@ -233,7 +233,7 @@ def test_keep_alives_tell_only_what_was_acknowledged() -> None:
         assert bench.nodes[to].log.last_index == 2
 
 
-def test_answers_about_entries_never_sent_are_refused() -> None:
+def test_reply_for_entries_never_sent_is_rejected() -> None:
     with pytest.raises(RemoteError, match="never sent"):
         leading(3).step("b", AppendEntriesReply(1, True, 99, 0), T0)
 
@@ -241,7 +241,7 @@ def test_answers_about_entries_never_sent_are_refused() -> None:
 # --- messages ---------------------------------------------------------------------------------------------------------
 
 
-def test_batches_take_at_least_one_entry() -> None:
+def test_batch_contains_at_least_one_entry_and_fits_in_message() -> None:
     large = [Entry(i, 2**61, "data", bytes(MAX_ENTRY_BYTES)) for i in (2**61, 2**61 + 1)]
     assert len(limit_batch(large)) == 1
     assert len(limit_batch(entries(*[1] * 2000))) > 500
@@ -250,7 +250,7 @@ def test_batches_take_at_least_one_entry() -> None:
     assert decode(encode(message)) == message
 
 
-def test_a_thousand_signatures_fit_into_a_message() -> None:
+def test_thousand_signatures_fit_in_one_message() -> None:
     claim = Vote("trial", bytes(32), LogPoint(2**61, 2**61, bytes(32)), 2**61, "n" * 63)
     proof = signed(claim, *(f"{number:063}" for number in range(1000)))
     message = RequestVote(2**61, False, 2**61, 2**61, bytes(32), claim.mark, proof, proof)
@@ -259,7 +259,7 @@ def test_a_thousand_signatures_fit_into_a_message() -> None:
 
 
 @pytest.mark.parametrize("cut", range(40))
-def test_garbage_is_refused_and_raises_nothing_else(cut: int) -> None:
+def test_decoding_corrupt_message_raises_only_remote_error(cut: int) -> None:
     whole = encode(AppendEntries(3, GENESIS, bytes(32), (Entry(1, 3, "members", encode_membership(members(3))),)))
     with pytest.raises(RemoteError):
         decode(whole[: cut * len(whole) // 40])

@@ -38,7 +38,7 @@ def fill(bench: Bench, count: int) -> None:
 
 
 def following(log: list[Entry], commit: Index, term: Term) -> Raft:
-    """Return core c, which follows a; what it said so far is gone."""
+    """Return core c, following a, with its output discarded."""
     raft = core("c", 3, log, HardState(log[-1].term, commit=commit))
     follow(raft, "a", term)
     raft.ready()
@@ -46,11 +46,11 @@ def following(log: list[Entry], commit: Index, term: Term) -> Raft:
 
 
 def answers(ready: Ready) -> list[tuple[bool, Index]]:
-    """Return what a core tells its leader: whether the logs are equal up to an entry."""
+    """Return (accepted, index) for each ``AppendEntriesReply``."""
     return [(m.accepted, m.index) for _, m in ready.messages if isinstance(m, AppendEntriesReply)]
 
 
-def test_a_compaction_keeps_what_the_entries_amount_to() -> None:
+def test_compaction_produces_snapshot_and_keeps_trailing_entries() -> None:
     bench = led(3)
     fill(bench, 20)
     a = bench.nodes["a"]
@@ -67,16 +67,16 @@ def test_a_compaction_keeps_what_the_entries_amount_to() -> None:
     assert bench.applied["b"][-1].index == 23
 
 
-def test_only_what_is_applied_can_be_compacted() -> None:
+def test_only_applied_entries_can_be_compacted() -> None:
     bench = led(1)
     bench.nodes["a"].propose(b"x", bench.now)
-    with pytest.raises(ValueError, match="all of them applied"):
+    with pytest.raises(ValueError, match="committed and applied"):
         bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"", keep=0)
-    with pytest.raises(ValueError, match="committed entries"):
+    with pytest.raises(ValueError, match="must cover new entries"):
         core("a", 3).compact(0, b"", keep=0)
 
 
-def test_a_follower_that_lags_a_little_needs_no_snapshot() -> None:
+def test_slightly_lagging_follower_needs_no_snapshot() -> None:
     bench = led(3)
     bench.down = {"c"}
     fill(bench, 5)
@@ -87,7 +87,7 @@ def test_a_follower_that_lags_a_little_needs_no_snapshot() -> None:
     assert bench.restored == []
 
 
-def test_a_follower_that_lacks_what_is_left_out_gets_the_snapshot() -> None:
+def test_follower_behind_compacted_log_gets_snapshot() -> None:
     bench = led(3)
     bench.down = {"c"}
     fill(bench, 30)
@@ -100,8 +100,8 @@ def test_a_follower_that_lacks_what_is_left_out_gets_the_snapshot() -> None:
     assert bench.nodes["c"].log.turns.counts == {"a": 1}
 
 
-def test_offers_go_out_with_heartbeats_and_no_faster() -> None:
-    """While the snapshot is on its way the follower counts as live, and is not flooded."""
+def test_snapshot_offers_are_sent_at_heartbeat_rate() -> None:
+    """While the snapshot is in transit, the follower counts as live and is not flooded."""
     bench = led(3)
     bench.down = {"c"}
     fill(bench, 30)
@@ -123,7 +123,7 @@ def test_offers_go_out_with_heartbeats_and_no_faster() -> None:
     assert beats - 3 <= offers <= beats
 
 
-def test_an_offer_asks_for_a_snapshot_until_there_is_one() -> None:
+def test_snapshot_offer_triggers_fetch_until_snapshot_is_installed() -> None:
     raft = following(entries(1), 1, 2)
     for _ in range(2):
         raft.step("a", SnapshotOffer(2, 10), T0)
@@ -142,7 +142,7 @@ def test_an_offer_asks_for_a_snapshot_until_there_is_one() -> None:
     assert raft.ready().fetch_from == ()
 
 
-def test_who_has_not_seen_the_votes_obtains_no_snapshot() -> None:
+def test_snapshot_from_leader_without_election_qc_is_ignored() -> None:
     raft = core("c", 3)
     raft.step("a", SnapshotOffer(1, 10), T0)
     raft.install_snapshot("a", snapshot(12, 1), T0)
@@ -150,7 +150,7 @@ def test_who_has_not_seen_the_votes_obtains_no_snapshot() -> None:
     assert (ready.fetch_from, ready.compaction, raft.log.commit) == ((), None, 0)
 
 
-def test_a_snapshot_that_the_log_covers_keeps_the_entries_behind_it() -> None:
+def test_snapshot_of_log_prefix_retains_following_entries() -> None:
     """Figure 13, rule 6."""
     raft = following(entries(1, 1, 1, 1), 1, 1)
     raft.install_snapshot("a", snapshot(3, 1), T0)
@@ -158,24 +158,24 @@ def test_a_snapshot_that_the_log_covers_keeps_the_entries_behind_it() -> None:
     ready = raft.ready()
     assert ready.compaction is not None
     assert [entry.index for entry in ready.compaction.entries] == [4]
-    assert answers(ready) == [(True, 3)], "whether the rest agrees is not known"
+    assert answers(ready) == [(True, 3)], "the rest of the log may not match"
 
 
-def test_an_offer_is_answered_with_what_is_committed_only() -> None:
+def test_reply_to_snapshot_offer_acknowledges_only_committed_entries() -> None:
     """The rest of the log may be a tail that this leader does not have."""
     raft = following(entries(1, 1, 1), 2, 2)
     raft.step("a", SnapshotOffer(2, 10), T0)
     assert answers(raft.ready()) == [(True, 2)]
 
 
-def test_a_snapshot_that_contradicts_the_log_replaces_all_of_it() -> None:
+def test_snapshot_conflicting_with_log_replaces_whole_log() -> None:
     """Figure 13, rule 7."""
     raft = following(entries(1, 2, 2, 2), 1, 3)
     raft.install_snapshot("a", snapshot(3, 3), T0)
     assert (raft.log.last_index, raft.log.last_term, raft.log.commit) == (3, 3, 3)
 
 
-def test_a_snapshot_from_elsewhere_or_of_old_is_ignored() -> None:
+def test_stale_snapshot_or_snapshot_from_non_member_is_ignored() -> None:
     raft = following(entries(1, 1, 1), 3, 1)
     raft.install_snapshot("x", snapshot(9, 1), T0)
     raft.install_snapshot("a", snapshot(2, 1), T0)
@@ -183,15 +183,15 @@ def test_a_snapshot_from_elsewhere_or_of_old_is_ignored() -> None:
     assert raft.log.commit == 3
 
 
-def test_a_snapshot_of_a_later_term_than_its_leaders_is_ignored() -> None:
-    """This node would then follow no leader before that term."""
+def test_snapshot_with_later_term_than_leader_is_ignored() -> None:
+    """Otherwise the node would follow no leader before that term."""
     raft = following(entries(1, 1, 1), 3, 1)
     raft.install_snapshot("a", snapshot(9, MAX_TERM), T0)
     follow(raft, "b", 2)
 
 
-def test_one_liar_can_give_nobody_a_false_state() -> None:
-    """Of four members one may lie, the leader too. So two must have the same snapshot."""
+def test_single_byzantine_node_cannot_install_forged_snapshot() -> None:
+    """One of four members, possibly the leader, may be Byzantine, so two must return the same snapshot."""
     raft = Bench(4, guarded=True).nodes["d"]
     follow(raft, "a", 1)
     raft.step("a", SnapshotOffer(1, 10), T0)
@@ -205,13 +205,13 @@ def test_one_liar_can_give_nobody_a_false_state() -> None:
     assert restored.state == b"true"
 
 
-def test_all_nodes_make_snapshots_at_the_same_places() -> None:
+def test_snapshots_are_taken_at_deterministic_indices() -> None:
     log = led(3).nodes["a"].log
     assert [index for index in range(1, 13) if log.is_checkpoint(index, 4)] == [4, 8, 12]
 
 
-def test_a_snapshot_that_contradicts_what_is_proven_is_ignored() -> None:
-    """When this node is elected, it could not bring back what is proven: a ValueError would end it."""
+def test_snapshot_conflicting_with_prepared_point_is_ignored() -> None:
+    """Otherwise the node could not restore the prepared entries when elected, and would stop with a ValueError."""
     leader, raft = leading(3), core("c", 3)
     follow(raft, "a", 1)
     raft.step("a", appended(raft, *leader.log.entries(1, 2)), T0)
@@ -221,7 +221,7 @@ def test_a_snapshot_that_contradicts_what_is_proven_is_ignored() -> None:
     assert raft.log.commit == 0
 
 
-def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
+def test_append_starting_before_compacted_index_is_accepted() -> None:
     raft = following(entries(1, 1, 1, 1), 3, 1)
     raft.compact(raft.log.commit, b"state", keep=1)
     raft.ready()
@@ -235,7 +235,7 @@ def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kept", "start", "left"),
+    ("persisted", "start", "left"),
     [
         (PersistedLog(entries(1, 1)), 0, 2),
         (
@@ -248,12 +248,12 @@ def test_an_append_that_begins_before_the_log_does_is_taken() -> None:
         (PersistedLog(entries(1, 1, 1)[2:], unchained_point((1, 2)), snapshot(2, 1)), 2, 1),
     ],
 )
-def test_a_crash_between_snapshot_and_log_is_put_right(kept: PersistedLog, start: Index, left: int) -> None:
-    again = kept.reconciled()
+def test_crash_between_snapshot_and_log_write_is_repaired(persisted: PersistedLog, start: Index, left: int) -> None:
+    again = persisted.reconciled()
     assert (again.start.index, len(again.entries)) == (start, left)
 
 
-def test_snapshots_come_back_as_they_were_and_rubbish_is_refused() -> None:
+def test_snapshot_round_trips_and_truncated_encoding_is_rejected() -> None:
     whole = encode_snapshot(
         Snapshot(9, 2, membership.make_membership("ab"), {"a": 3}, None, {}, b"\x00" * 50, bytes(32))
     )
@@ -264,29 +264,29 @@ def test_snapshots_come_back_as_they_were_and_rubbish_is_refused() -> None:
 
 
 @pytest.mark.parametrize("bad", [Membership({}), Membership({}, {"a": "a"}), Membership({"a": "a"}, {"a": "a"})])
-def test_a_snapshot_of_a_membership_that_cannot_be_is_refused(bad: Membership) -> None:
-    with pytest.raises(RemoteError, match="without a voter, or with a node in both parts"):
+def test_snapshot_with_invalid_membership_is_rejected(bad: Membership) -> None:
+    with pytest.raises(RemoteError, match="without a voter"):
         decode_snapshot(encode_snapshot(Snapshot(1, 1, bad, {}, None, {}, b"")))
 
 
-@pytest.mark.parametrize("words", ["\nleader is mallory", "x" * 1000])
-def test_the_reason_of_a_refusal_quotes_nothing_that_a_peer_wrote(words: str) -> None:
-    """It would be written into the log; and as a reason of its own each time, as often as the peer likes."""
+@pytest.mark.parametrize("text", ["\nleader is mallory", "x" * 1000])
+def test_rejection_reason_contains_no_peer_controlled_text(text: str) -> None:
+    """A peer could otherwise inject text into the log, and bypass throttling with a new reason each time."""
     place = [0, 0, b""]
-    for content in ([words], {words: 1}, words, ["vote", words], ["append", 1, place, b"", [[1, 1, words, b""]]]):
+    for content in ([text], {text: 1}, text, ["vote", text], ["append", 1, place, b"", [[1, 1, text, b""]]]):
         with pytest.raises(RemoteError) as refused:
             decode(msgspec.msgpack.encode(content))
-        assert refused.value.reason == "not a message of consensus"
+        assert refused.value.reason == "a malformed consensus message"
         with pytest.raises(RemoteError) as refused:
             decode_snapshot(msgspec.msgpack.encode(content))
-        assert refused.value.reason == "not a snapshot of consensus"
+        assert refused.value.reason == "a malformed consensus snapshot"
     for index in (7, 2**61):
         with pytest.raises(RemoteError) as refused:
             decode(encode(AppendEntries(2, unchained_point((1, index)), b"", tuple(entries(1)))))
-        assert refused.value.reason == "entries that don't follow one another"
+        assert refused.value.reason == "entries that are out of sequence"
 
 
-def test_entries_that_a_snapshot_covers_are_never_applied_again() -> None:
+def test_entries_covered_by_snapshot_are_not_applied_again() -> None:
     bench = led(3)
     fill(bench, 6)
     bench.nodes["a"].compact(bench.nodes["a"].log.commit, b"six", keep=3)
@@ -297,17 +297,17 @@ def test_entries_that_a_snapshot_covers_are_never_applied_again() -> None:
     assert (bench.applied["a"], again.log.turns.last_leader) == ([], "a")
 
 
-def test_entries_that_reach_over_the_snapshot_must_agree_with_it() -> None:
+def test_append_overlapping_snapshot_must_match_it() -> None:
     raft = following(entries(1, 2, 2), 3, 2)
     raft.compact(raft.log.commit, b"", keep=0)
     lies = tuple(Entry(index, 1, "data", b"") for index in range(1, 5))
-    with pytest.raises(RemoteError, match="in the place of others that stand"):
+    with pytest.raises(RemoteError, match="overwrite committed"):
         raft.step("a", AppendEntries(2, GENESIS, raft.voters.key, lies), T0)
     assert raft.log.last_index == 3
 
 
-def test_what_a_node_gave_before_it_had_a_vote_does_not_count() -> None:
-    """It takes two equal snapshots where one member may lie."""
+def test_snapshot_received_before_sender_became_voter_is_not_counted() -> None:
+    """Two matching snapshots are needed when one member may be Byzantine."""
     voters = Mock()
     fetched, given = FetchedSnapshots("a", voters, Random(0)), snapshot(1, 1)
     voters.latest = Membership(dict.fromkeys("abcd", ""), guarded=True)

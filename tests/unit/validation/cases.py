@@ -1,4 +1,4 @@
-"""Entries for the validator, each with the state before it and the verdict that it must get."""
+"""Test cases for the validator: entries, the preceding state, and the expected verdict."""
 
 import dataclasses
 import itertools
@@ -64,15 +64,20 @@ def entry_of(value):
 
 
 def apply(studies, value):
-    found = studies.read(msgspec.msgpack.encode(value))
-    assert {CommittedChange: studies.apply, MaskedSum: studies.lock, GlobalModel: studies.add}[type(found)](found)
+    found = studies.decode_entry(msgspec.msgpack.encode(value))
+    apply_by_type = {
+        CommittedChange: studies.apply_change,
+        MaskedSum: studies.apply_masked_sum,
+        GlobalModel: studies.apply_model,
+    }
+    assert apply_by_type[type(found)](found)
 
 
 def verdict(*entries, members=FOUR, protocol=2, before=(), is_bootstrap=False, **observed):
-    """Return what node b makes of the entries of leader a, after the certified entries ``before``."""
+    """Return node b's verdict on leader a's entries, which follow the certified entries ``before``."""
     studies = Studies()
     studies.protocol = protocol
-    for each in before if "waited_s" in observed else ():  # a node waits from the time at which it applies an entry
+    for each in before if "waited_s" in observed else ():  # the wait starts when the node applies the entry
         apply(studies, each)
     before = () if "waited_s" in observed else before
     digests = [each.digest for each in studies.by_name.values()]
@@ -108,7 +113,7 @@ def rollback(version, target, **changes):
 
 
 def fallen(before, version, absent=()):
-    """Return why the study rolls back if this version is bad."""
+    """Return the reason for the rollback if this version evaluates badly."""
     studies = Studies()
     for each in before:
         apply(studies, each)
@@ -159,7 +164,7 @@ ONE_SUM_LESS = [*started(SUMMED), model(1), masked(cohort(2)), rollback(2, 1, be
 STOP = signed("c", SetStudyState("s", "stop"))
 ONCE = signed("c", PAUSE)
 STALE, FEW = cohort(term=0), cohort(members=ALL[:2], holders=ALL[:2])
-FOUNDING = {"protocol": 1, "founding_protocol": 2}
+BOOTSTRAP = {"protocol": 1, "bootstrap_protocol": 2}
 
 
 def case(expected, *entries, **state):
@@ -174,15 +179,15 @@ CASES = {
     "unsigned request of version 0.1": case(INVALID, CommittedChange(REQUEST, "a", 0.0, PAUSE)),
     "unreadable data": case(INVALID, Entry(1, 1, "data", b"x")),
     # Membership
-    "first members": case(VALID, FOUR, is_bootstrap=True, **FOUNDING),
-    "other first members": case(INVALID, make_membership("abc"), is_bootstrap=True),
-    "first members with a learner": case(INVALID, WITH_LEARNER, is_bootstrap=True),
-    "first members twice": case(INVALID, FOUR, FOUR, is_bootstrap=True),
+    "initial membership": case(VALID, FOUR, is_bootstrap=True, **BOOTSTRAP),
+    "different initial membership": case(INVALID, make_membership("abc"), is_bootstrap=True),
+    "initial membership with a learner": case(INVALID, WITH_LEARNER, is_bootstrap=True),
+    "initial membership twice": case(INVALID, FOUR, FOUR, is_bootstrap=True),
     "requested addition": case(VALID, signed("c", AddMember("e", "host")), WITH_LEARNER),
     "addition at another address": case(INVALID, signed("c", AddMember("e", "other")), WITH_LEARNER),
     "unrequested addition": case(INVALID, WITH_LEARNER),
     "unrequested addition before the upgrade": case(VALID, WITH_LEARNER, protocol=1),
-    "addition before the founding protocol": case(INVALID, WITH_LEARNER, **FOUNDING),
+    "addition before the bootstrap protocol": case(INVALID, WITH_LEARNER, **BOOTSTRAP),
     "second addition with one request": case(
         INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER, signed("c", RemoveMember("e")), FOUR, WITH_LEARNER
     ),
@@ -195,9 +200,9 @@ CASES = {
     "promotion of a silent node before the upgrade": case(
         UNVERIFIED, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, protocol=1
     ),
-    "removal that the member asks for": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
-    "removal that two ask for": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
-    "removal that one asks for": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
+    "removal requested by the member": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
+    "removal requested by two": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
+    "removal requested by one": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
     "two removals at once": case(INVALID, signed("c", RemoveMember("c")), make_membership("ab")),
     "demotion": case(INVALID, make_membership("abc").with_learner("d", "d")),
     "other address": case(INVALID, replace(FOUR, voters={**FOUR.voters, "d": "x"})),
@@ -209,14 +214,14 @@ CASES = {
     "BFT mode off": case(INVALID, make_membership("abcd", bft_mode=False)),
     # Requests
     "request": case(VALID, ONCE),
-    "request with a false signature": case(INVALID, signed("c", PAUSE, b"false")),
-    "request of a node that is no member": case(INVALID, signed("e", PAUSE)),
+    "request with an invalid signature": case(INVALID, signed("c", PAUSE, b"false")),
+    "request from a non-member": case(INVALID, signed("e", PAUSE)),
     "request with a revoked certificate": case(UNVERIFIED, ONCE, is_current=lambda _: False),
     "upgrade with a revoked certificate": case(UNVERIFIED, upgrade(), protocol=1, is_current=lambda _: False),
     "replayed request": case(INVALID, ONCE, ONCE),
     "request that 0.2 can't read": case(INVALID, AUTHORIZED, protocol=1),
     "signed addition before the upgrade": case(INVALID, signed("c", AddMember("e", "host")), protocol=1),
-    "request before the founding protocol": case(INVALID, ONCE, **FOUNDING),
+    "request before the bootstrap protocol": case(INVALID, ONCE, **BOOTSTRAP),
     "protocol signature as a request": case(INVALID, signed("c", AcceptProtocol(2, 1))),
     "promotion request of a voter": case(INVALID, signed("c", Promote())),
     # Protocol upgrade
@@ -226,15 +231,15 @@ CASES = {
     "upgrade without a voter": case(INVALID, upgrade("abc"), protocol=1),
     "upgrade without a learner": case(INVALID, upgrade(), protocol=1, members=WITH_LEARNER),
     "upgrade with signatures of another term": case(INVALID, upgrade(term=0), protocol=1),
-    "upgrade with a false signature": case(INVALID, upgrade(d=signed("d", AcceptProtocol(2, 1), b"")), protocol=1),
+    "upgrade with an invalid signature": case(INVALID, upgrade(d=signed("d", AcceptProtocol(2, 1), b"")), protocol=1),
     "upgrade with another node's signature": case(INVALID, upgrade(d=signed("a", AcceptProtocol(2, 1))), protocol=1),
     "upgrade with a timestamp": case(
         INVALID, upgrade(d=msgspec.structs.replace(signed("d", AcceptProtocol(2, 1)), at=1.0)), protocol=1
     ),
-    "founding protocol": case(VALID, upgrade(""), ONCE, **FOUNDING),
-    "other founding protocol": case(INVALID, upgrade(""), protocol=1, founding_protocol=3),
-    "founding protocol that is not configured": case(INVALID, upgrade(""), protocol=1),
-    "founding protocol in a running cluster": case(INVALID, upgrade(""), before=BEGUN, **FOUNDING),
+    "bootstrap protocol": case(VALID, upgrade(""), ONCE, **BOOTSTRAP),
+    "other bootstrap protocol": case(INVALID, upgrade(""), protocol=1, bootstrap_protocol=3),
+    "bootstrap protocol that is not configured": case(INVALID, upgrade(""), protocol=1),
+    "bootstrap protocol in a running cluster": case(INVALID, upgrade(""), before=BEGUN, **BOOTSTRAP),
     # Sealed rounds
     "study from its start": case(VALID, *TRAINED, NEXT),
     "other initial model": case(INVALID, TRAINED[0], model(0, digest=M[5])),
@@ -242,13 +247,13 @@ CASES = {
     "field that 0.2 can't read": case(INVALID, replace(NEXT, study_digest=SEALED.digest), before=TRAINED, protocol=1),
     "model of an unknown study": case(INVALID, model(0)),
     "model of a deleted study": case(INVALID, signed("c", SetStudyState("s", "delete")), NEXT, before=TRAINED),
-    "model that is not here": case(UNVERIFIED, NEXT, before=TRAINED, stored=()),
+    "model that is not stored locally": case(UNVERIFIED, NEXT, before=TRAINED, stored=()),
     "model of a stopped study": case(INVALID, STOP, NEXT, before=TRAINED),
     "updates of sites that have not approved": case(INVALID, TRAINED[0], model(0), model(1, updates=3)),
     "too few updates": case(INVALID, replace(NEXT, updates=1), before=TRAINED),
     "too many updates": case(INVALID, replace(NEXT, updates=5), before=TRAINED),
-    "absent site that is no member": case(INVALID, replace(NEXT, absent={"e": "late"}), before=TRAINED),
-    "epsilon that falls": case(INVALID, replace(NEXT, epsilon=0.5), before=TRAINED),
+    "absent site that is not a member": case(INVALID, replace(NEXT, absent={"e": "late"}), before=TRAINED),
+    "decreasing epsilon": case(INVALID, replace(NEXT, epsilon=0.5), before=TRAINED),
     "epsilon above the budget": case(INVALID, replace(NEXT, epsilon=2.5), before=TRAINED),
     "final evaluation": case(VALID, FINAL, before=LAST),
     "final evaluation of another model": case(INVALID, replace(FINAL, digest=M[5]), before=LAST),
@@ -279,7 +284,7 @@ CASES = {
     "masked sum": case(VALID, masked(cohort()), before=BEGUN, cohort=cohort()),
     "sum of an unknown cohort": case(UNVERIFIED, masked(cohort()), before=BEGUN),
     "sum of another cohort": case(UNVERIFIED, masked(cohort()), before=BEGUN, cohort=cohort(attempt=2)),
-    "sum that is not here": case(UNVERIFIED, masked(cohort()), before=BEGUN, cohort=cohort(), stored=()),
+    "sum that is not stored locally": case(UNVERIFIED, masked(cohort()), before=BEGUN, cohort=cohort(), stored=()),
     "sum of an earlier term's cohort": case(INVALID, masked(STALE), before=BEGUN, cohort=STALE),
     "sum of a stopped study": case(INVALID, STOP, masked(cohort()), before=BEGUN, cohort=cohort()),
     "model of a sum from before the stop": case(VALID, STOP, unmasked(1), before=MASKED, unmasked=own(1)),
@@ -296,7 +301,7 @@ CASES = {
     "model of the sum": case(VALID, unmasked(1), before=MASKED, unmasked=own(1)),
     "model of a sum that is still masked": case(UNVERIFIED, unmasked(1), before=MASKED),
     "model of an invalid sum": case(INVALID, unmasked(1), before=MASKED, unmasked=UnmaskResult(cohort().id, None)),
-    "other model than the sum's": case(INVALID, unmasked(1, digest=M[5]), before=MASKED, unmasked=own(1)),
+    "model that differs from the sum": case(INVALID, unmasked(1, digest=M[5]), before=MASKED, unmasked=own(1)),
     "metrics that differ in the last digit": case(
         VALID, unmasked(1, judged=replace(GOOD, loss=0.1 + 1e-15)), before=MASKED, unmasked=own(1, GOOD)
     ),

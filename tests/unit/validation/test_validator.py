@@ -1,4 +1,4 @@
-"""The validator's verdicts, that each of its rules is needed, and that consensus.md names a verifier for each field."""
+"""The validator: its verdicts, that every rule is needed, and that consensus.md names a verifier for every field."""
 
 import ast
 import re
@@ -23,19 +23,19 @@ RULES = [
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_verdict(name):
+def test_validator_returns_expected_verdict(name):
     expected, entries, state = CASES[name]
     assert verdict(*entries, **state) == expected
 
 
 @pytest.mark.parametrize(("module", "function", "line"), RULES, ids=lambda each: getattr(each, "__name__", each))
-def test_without_a_rule_some_case_is_signed(monkeypatch, module, function, line):
+def test_disabling_any_rule_makes_some_rejected_case_pass(monkeypatch, module, function, line):
     rule = getattr(module, function)
     monkeypatch.setattr(module, function, lambda *what: None if sys._getframe(1).f_lineno == line else rule(*what))
     assert any(expected != "valid" == verdict(*entries, **state) for expected, entries, state in CASES.values())
 
 
-def test_each_field_of_each_kind_of_entry_has_a_documented_verifier():
+def test_every_entry_field_has_documented_verifier():
     page = (Path(__file__).parents[3] / "docs" / "internals" / "consensus.md").read_text()
     table = page.partition("## Validation")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `([\w-]+)`[^|]*\|([^|]+)\|[^|]+\|[^|]+\|$", table, re.MULTILINE)
