@@ -12,7 +12,7 @@ import numpy as np
 def encodings_of(value: str | float) -> Iterator[bytes]:
     """Yield a value as text, and a number also as float32 and float64 of both byte orders.
 
-    A number must be exact in float32, and have enough digits not to occur by chance.
+    A number must be exactly representable in float32, and have enough digits not to occur by chance.
     """
     yield from (str(value).encode(), str(value).lower().encode(), str(value).encode("utf-16-le"))
     if not isinstance(value, str):
@@ -34,6 +34,6 @@ def unpacked(content: bytes) -> Iterator[bytes]:
 
 
 def found_in(content: bytes, values: Iterable[str | float]) -> set[str | float]:
-    """Return the values that the content holds, in any encoding."""
+    """Return the values that the content contains, in any encoding."""
     parts = list(unpacked(content))
     return {value for value in values if any(needle in part for needle in encodings_of(value) for part in parts)}

@@ -1,4 +1,4 @@
-"""Options of the whole test suite."""
+"""Options and hooks for the whole test suite."""
 
 import gc
 import importlib.util
@@ -8,7 +8,7 @@ from collections.abc import Generator
 import hypothesis
 import pytest
 
-# No deadline: a test's time depends on what else runs on the machine, and pytest has a limit of its own.
+# No deadline: timing depends on the machine's load, and pytest has its own timeout.
 hypothesis.settings.register_profile("short", deadline=None, max_examples=25)
 hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000)
 hypothesis.settings.load_profile("short")
@@ -17,7 +17,7 @@ NEEDS_TORCH = "needs PyTorch; make test runs it"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add ``--rewrite``: scenario files get the output that the code gives now. Commit the diff only if it is meant."""
+    """Add ``--without-torch`` and ``--rewrite``. Commit rewritten scenario files only if the change is intended."""
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected output in tests/scenarios/*.txt")
     parser.addoption("--without-torch", action="store_true", help="skip, and list, the tests that import PyTorch")
 

@@ -1,4 +1,4 @@
-"""How releases up to b76272b wrote what was too long for an entry of 1 KiB. Their logs are still read."""
+"""Splits payloads that exceed a 1 KiB log entry, as releases up to b76272b did. Their logs must stay readable."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ _HEAD = 100
 
 
 def parts_of(found: CommittedChange | GlobalModel | MaskedSum, most: int = MOST) -> list[LegacyEntryPart]:
-    """Return the parts of a change or a model."""
+    """Split a change or a model into legacy entry parts."""
     whole = msgspec.msgpack.encode(found)
     size, request = most - _HEAD, found.request if isinstance(found, CommittedChange) else bytes(16)
     return [

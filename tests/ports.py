@@ -1,22 +1,22 @@
-"""Ports on loopback for what a test starts."""
+"""Allocates free loopback ports for tests."""
 
 import os
 import random
 import socket
 
 FIRST, END = 10_000, 17_000
-"""Below the ports that the demonstration takes, and far below those that the system gives to clients."""
+"""Below the ports of the demo, and far below the ephemeral range."""
 
 
 class _Ports:
-    """One part of the range for each process of ``pytest -n``, so that two of them never choose the same port."""
+    """Gives each ``pytest -n`` worker its own part of the range, so that workers never collide."""
 
     def __init__(self) -> None:
         workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
         worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
         size = (END - FIRST) // workers
         self._first, self._end = FIRST + worker * size, FIRST + (worker + 1) * size
-        # Not from the first on: another run of the tests may be under way on this machine.
+        # Start at a random port: another test run may be in progress on this machine.
         self._next = random.SystemRandom().randrange(self._first, self._end)
 
     def take(self, count: int) -> int:
@@ -33,7 +33,7 @@ _ports = _Ports()
 
 
 def free_ports(count: int = 1) -> int:
-    """Return the first of so many ports in a row that are free for TCP and UDP. They are not given out again soon."""
+    """Return the first of ``count`` consecutive ports that are free for TCP and UDP. They are not reused soon."""
     return _ports.take(count)
 
 

@@ -1,6 +1,6 @@
-"""Lanes for consensus alone: datagrams on loopback in clear, which get lost, come twice and overtake each other.
+"""A plaintext UDP transport on loopback for consensus tests. Datagrams may be lost, duplicated or reordered.
 
-That is worse than anything that the mesh's lanes do, and needs no certificates.
+It gives weaker guarantees than the mesh's consensus streams, and needs no certificates.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from appliance.common.settings import Member
 
 
 class PlainLanes(asyncio.DatagramProtocol):
-    """As ``appliance.consensus.interfaces.Lanes``, on each member's consensus port; an async context manager."""
+    """The consensus transport interface on each member's consensus port; an async context manager."""
 
     def __init__(self, me: NodeName, members: Mapping[NodeName, Member]) -> None:
         self._me = me

@@ -1,4 +1,4 @@
-"""One browser for all tests, and nodes that are what a test says, served by the real operator API."""
+"""A shared browser, and fake nodes served by the real operator API."""
 
 import contextlib
 import os
@@ -30,14 +30,14 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 class Shown:
-    """A node, and a page that shows it."""
+    """A fake node and the browser page that displays it."""
 
     def __init__(self, node: FakeNode, page: Page, port: int) -> None:
         self.node = node
         self.page = page
         self.port = port
         self.errors: list[str] = []
-        """What the page's script did wrong, and what the browser refused to load."""
+        """Script errors, and resources that the browser refused to load."""
         page.set_default_timeout(5000)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("console", lambda line: self.errors.append(line.text) if line.type == "error" else None)
@@ -48,12 +48,12 @@ class Shown:
         await self.page.wait_for_selector("#figures:not([hidden])")
 
     async def show(self, status: Status) -> None:
-        """Let the node change, and wait until the page shows that."""
+        """Set the node's status, and wait until the page shows it."""
         self.node.state = status
-        await self.page.wait_for_function("at => now.status.at === at", arg=status.at)
+        await self.page.wait_for_function("at => store.status.at === at", arg=status.at)
 
     async def text(self) -> str:
-        """Return all that is to be read on the page, with single spaces."""
+        """Return the page's visible text, with whitespace collapsed."""
         return " ".join((await self.page.inner_text("body")).split())
 
 
@@ -73,7 +73,7 @@ async def shown(browser: Browser, status: Status, models: int = scenes.MODELS, *
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def console(browser: Browser) -> AsyncIterator[Shown]:
-    """One page that all tests share which only look."""
+    """A page shared by all tests that only read it."""
     async with shown(browser, scenes.healthy()) as seen:
         yield seen
         assert seen.errors == []

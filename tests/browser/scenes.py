@@ -1,4 +1,4 @@
-"""Clusters in all the states that the console must explain: five sites, healthy or with one fault each."""
+"""Status fixtures for the states that the console must explain: a cluster that is healthy or has one fault."""
 
 import math
 import time
@@ -35,7 +35,7 @@ ERROR = "error in euros"
 
 
 def metrics_of(version: int) -> Metrics:
-    """Return what a model that learns would reach, with the noise of real rounds."""
+    """Return the metrics of a converging model, with realistic noise."""
     noise = 0.006 * math.sin(version * 2.3) + 0.004 * math.sin(version * 5.1)
     accuracy = 0.962 - 0.42 * math.exp(-version / 9) + noise
     return Metrics(
@@ -50,7 +50,7 @@ def metrics_of(version: int) -> Metrics:
 
 
 def _here() -> LocalEvaluationView:
-    """Return what a site with 2,400 rows can tell: joining pays."""
+    """Return the local evaluation of a site with 2,400 samples that benefits from federation."""
     together = msgspec.structs.replace(metrics_of(MODELS - 2), samples=2400)
     alone, own = (msgspec.structs.replace(together, accuracy=together.accuracy + more) for more in (-0.031, 0.004))
     return LocalEvaluationView(
@@ -59,7 +59,7 @@ def _here() -> LocalEvaluationView:
 
 
 def errors_of(version: int) -> Metrics:
-    """Return the metrics of a task without right answers: an error, of which less is better."""
+    """Return the metrics of a regression task: a custom error, where lower is better."""
     error = 1300.0 + 60.0 * abs(version - 40) ** 0.5
     return Metrics(0.0, error / 30, 12_000, own={ERROR: error})
 
@@ -82,7 +82,7 @@ def lineage(models: int = MODELS, metrics: Callable[[int], Metrics] = metrics_of
 
 
 def events() -> list[EventView]:
-    """Return what happened in the last hours."""
+    """Return the events of the last few hours."""
     now = time.time()
     happened = {
         30_000: "node1 starts the study digits",
@@ -90,10 +90,10 @@ def events() -> list[EventView]:
         29_900: "node3 approves the study digits",
         21_000: "node4 leads term 1",
         17_500: "node3 is missing: it did not finish in time.",
-        17_000: "This is over: node3 is missing: it did not finish in time.",
-        14_000: "node4's period is over: node1 leads term 2",
-        12_500: "node2 has the study digits pause",
-        12_400: "node2 has the study digits go on",
+        17_000: "Resolved: node3 is missing: it did not finish in time.",
+        14_000: "node4's period ended: node1 leads term 2",
+        12_500: "node2 pauses the study digits",
+        12_400: "node2 resumes the study digits",
         11_000: "node2 leads term 5, after node1",
     }
     return [EventView(now - ago, text) for ago, text in happened.items()]
@@ -180,7 +180,7 @@ def healthy(**changes: object) -> Status:
 
 
 def machine(node: str, **changes: object) -> NodeView:
-    """Return what a node tells of its machine."""
+    """Return a node's report on its host."""
     number = sum(map(ord, node)) % 200
     view = NodeView(
         address=f"10.0.0.{number}:7000",
@@ -195,7 +195,7 @@ def machine(node: str, **changes: object) -> NodeView:
 
 
 def told(status: Status, began_s_ago: float = 740.0) -> Status:
-    """Return it as a node would: with its advice, and with problems that began some time ago."""
+    """Return the status with diagnostics, and with problems that began ``began_s_ago`` seconds ago."""
     since = FirstSeenTracker()
     since.add_durations(diagnose(status), Monotonic(0.0))
     return since.add_durations(diagnose(status), Monotonic(began_s_ago))
@@ -231,9 +231,9 @@ def _queue() -> Status:
         studies=[
             *finished,
             study(refused=("node4",)),
-            study("mortgages", "waiting", "waits for its turn", version=None, undecided=("node1", "node3")),
+            study("mortgages", "waiting", "is queued", version=None, undecided=("node1", "node3")),
             study(
-                *("readmission-within-30-days", "waiting", "waits for approvals: it has 1 of 3"),
+                *("readmission-within-30-days", "waiting", "is waiting for approvals: it has 1 of 3"),
                 version=None,
                 undecided=("node0", "node1", "node3"),
                 refused=("node4",),
@@ -247,7 +247,7 @@ def _queue() -> Status:
 
 
 def _first_approvals() -> Status:
-    text = "waits for approvals: it has 1 of 3"
+    text = "is waiting for approvals: it has 1 of 3"
     waits = study("mortgages", "waiting", text, version=None, undecided=("node0", "node1", "node3", "node4"), lacks=2)
     return _without_a_model(studies=[waits])
 
@@ -257,7 +257,7 @@ def _without_a_model(**changes: object) -> Status:
 
 
 def _amounts() -> Status:
-    """A task without right answers, whose own metric is watched."""
+    """A regression task that monitors a custom metric."""
     newest, best = (EvaluationView(version, errors_of(version)) for version in (62, 40))
     trains = study(metrics=newest.metrics, watch=ERROR, better="lower")
     paused = study("sepsis", "paused", "paused: an operator at node1 paused it", metrics=Metrics(0.0, 0.31049, 900))
@@ -266,7 +266,7 @@ def _amounts() -> Status:
 
 
 def _hospitals() -> Status:
-    """Long names, and more than a few."""
+    """Twelve sites with long names."""
     cities = ("berlin", "lyon", "porto", "graz", "turin", "malmoe", "ghent", "brno", "riga", "cork", "basel", "split")
     names = [f"{city}-university-hospital-1" for city in cities]
     sites = {**dict.fromkeys(names, SiteView("finished")), names[3]: SiteView("missing", ABSENCE_TEXTS["late"])}
@@ -293,7 +293,7 @@ SCENES: dict[str, Callable[[], Status]] = {
     "no-study": lambda: _without_a_model(studies=[]),
     "first-approvals": _first_approvals,
     "queue": _queue,
-    "amounts": _amounts,
+    "regression": _amounts,
     "paused": lambda: _resting(study(state="paused", text="paused: an operator at node1 paused it")),
     "all-finished": lambda: _resting(study(state="finished", text="finished: it has trained 63 rounds")),
     "hospitals": _hospitals,

@@ -1,4 +1,4 @@
-"""Takes pictures of the console, to be looked at: ``python -m tests.browser.shots FOLDER [SCENE ...]``."""
+"""Takes screenshots of the console for review: ``python -m tests.browser.shots DIRECTORY [SCENE ...]``."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ WIDTHS = {390: 844, 1280: 800, 1920: 1080}
 
 
 async def main(folder: Path, names: list[str]) -> None:
-    """Take each scene at each width in both colour schemes."""
+    """Capture each scene at each width in both colour schemes."""
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         for name in names or SCENES:

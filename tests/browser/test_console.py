@@ -1,4 +1,4 @@
-"""The console in a real browser, on nodes served by the real operator API: each question has its answer on the page."""
+"""The console in a real browser, against fake nodes served by the real operator API."""
 
 import itertools
 import time
@@ -22,7 +22,7 @@ from tests.unit.operator.fake import FakeNode
 
 Scheme = Literal["light", "dark"]
 SLACK_S = 0.25
-"""For the test's own way to the browser and back, on a loaded machine."""
+"""Allowance for the test's round trip to the browser on a loaded machine."""
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -31,120 +31,126 @@ MOST_BYTES = 100_000
 
 ANSWERS = {
     "healthy": [
-        "hospitals, as node0 sees it live node2 leads. All is well.",
+        "hospitals, reported by node0 live node2 is the leader. Cluster is healthy.",
         "0 nodes down 0 sites missing 0 other problems",
-        "Last model 1",  # 12 s ago, or a little more
-        "Right answers 95.9 %",
+        "Latest model 1",  # 12 s ago, or a little more
+        "Accuracy 95.9 %",
         "Version 62 is the best so far.",
         "Round 64: 4 of 5 have finished training, not yet node3.",
-        "2 more nodes may fail, and training goes on.",
+        "Training tolerates 2 more node failures.",
         "node3 is training missed 3 of 64",
-        "What happened 3 h 3 min ago node2 leads term 5, after node1 3 h 26 min ago node2 has the study digits go on",
-        "Machines node0 10.0.0.70:7000 version 0.1.0 90 GB free certificate: 370 days node1",
+        "Events 3 h 3 min ago node2 leads term 5, after node1 3 h 26 min ago node2 resumes the study digits",
+        "Hosts node0 10.0.0.70:7000 version 0.1.0 90 GB free certificate: 370 days node1",
     ],
     "leader-killed": [
-        "Nobody leads. An election is under way.",
-        "node2 is down. For 12 min. Start node2. If it runs, its own status says whom it can't reach, and why.",
+        "No leader. Election in progress.",
+        "node2 is down. For 12 min. Start node2.",
         "1 node down",
         "node2 is down",
     ],
     "no-election": [
-        "Nobody leads. Training has stopped.",
-        "node0 hears 4 of the 4 other nodes, and none is elected. For 4",
+        "No leader. Training has stopped.",
+        "node0 reaches 4 of the 4 other nodes, but no leader is elected. For 4",
         "On each node: p2pfl-node status",
     ],
     "node-down": [
-        "node2 leads. node3 is missing.",
+        "node2 is the leader. node3 is missing.",
         "node3 is down. For 12 min. Start node3.",
         "On node3: systemctl start p2pfl-node",
-        "One more node may fail, and training goes on. A second failure stops the cluster.",
+        "Training tolerates 1 more node failure. A second one stops the cluster.",
     ],
-    "node-stopped": ["node4 is missing: stopped by its operator. For 12 min. Start node4 again when it may take part."],
+    "node-stopped": ["node4 is missing: stopped by its operator. For 12 min. Restart node4"],
     "task-failed": [
-        "node4 is missing: its task failed. For 12 min. Only node4 itself says what is wrong",
+        "node4 is missing: its task failed. For 12 min. The error is only shown on node4",
         "On node4: journalctl -u p2pfl-trainer",
         "0 nodes down 1 site missing 0 other problems",
     ],
-    "disk-full": ["node4 is missing: its disk is full. For 12 min. Free space on the disk of node4."],
+    "disk-full": ["node4 is missing: its disk is full. For 12 min. Free up disk space on node4."],
     "certificate": [
-        "node2 leads. One thing needs you.",
-        "The certificate of node0 ends in 12 days.",
+        "node2 is the leader. 1 problem needs attention.",
+        "The certificate of node0 expires in 12 days.",
         "p2pfl-node pki renew",
         "1 other problem",
     ],
     "minority": [
-        "Nobody leads. Training has stopped.",
+        "No leader. Training has stopped.",
         "For 9",  # 95 s, or a little more
-        "node0 hears only 1 of the 4 other nodes, and needs 2.",
-        "Start one of node1, node2 and node4. If it runs already, mend the network between it and node0.",
+        "No quorum: node0 reaches 1 of the 4 other nodes, and needs 2.",
+        "Start one of node1, node2 and node4. If it is already running, fix the network between it and node0.",
         "On one of node1, node2 and node4: systemctl start p2pfl-node",
-        "Training goes on by itself as soon as 3 of 5 nodes are up.",
+        "once 3 of 5 nodes are up.",
     ],
     "closed-sites": [
         "node0 and node4 reach each other only through node1.",
-        "Open the mesh port of one more site, or they part when node1 stops.",
+        "Open the mesh port of one more site, or they lose contact if node1 fails.",
     ],
     "not-approved": [
         "node4 is missing: it has not approved the study. For 12 min.",
-        "Look at the study on node4, and approve or refuse it there. On node4: p2pfl-node study show digits",
+        "Review the study on node4, and approve or refuse it there. On node4: p2pfl-node study show digits",
     ],
-    "hours": ["node2 leads. All is well.", "node4 rests: outside its training hours", "0 sites missing"],
-    "own-fault": [
-        "node0: the data of this site has no column income. For 12 min. The whole error is in the trainer's log"
+    "hours": [
+        "node2 is the leader. Cluster is healthy.",
+        "node4 is inactive: outside its training hours",
+        "0 sites missing",
     ],
-    "first-start": ["node2 leads. All is well.", "Last model none yet", "The first model is on its way."],
+    "own-fault": ["node0: the data of this site has no column income. For 12 min. See the trainer's log"],
+    "first-start": [
+        "node2 is the leader. Cluster is healthy.",
+        "Latest model none yet",
+        "The initial model is being prepared.",
+    ],
     "no-study": [
-        "node2 leads. There is no study.",
-        "There is nothing to train. p2pfl-node study start FILE starts a study.",
+        "node2 is the leader. No studies yet.",
+        "There is nothing to train. Run p2pfl-node study start FILE",
         "0 other problems",
         "node3 is up",
     ],
     "first-approvals": [
-        "node2 leads. One thing needs you.",
-        "The study mortgages waits for approvals: it has 1 of 3. For 2 h 3 min.",
+        "node2 is the leader. 1 problem needs attention.",
+        "The study mortgages is waiting for approvals: it has 1 of 3. For 2 h 3 min.",
         "On 2 of node0, node1, node3 and node4: p2pfl-node study approve mortgages",
-        "Studies mortgages waits for approvals: it has 1 of 3 not approved by node0, node1, node3 and node4",
+        "Studies mortgages is waiting for approvals: it has 1 of 3 not approved by node0, node1, node3 and node4",
     ],
     "queue": [
-        "node2 leads. One thing needs you. For 3 h 3 min",
-        "The study readmission-within-30-days waits for approvals: it has 1 of 3.",
-        "Last model 12 s ago version 63 of digits",
-        "Studies digits trains: round 64 refused by node4 version 63 · Right answers: 95.9 %",
-        "mortgages waits for its turn not approved by node1 and node3 readmission-within-30-days waits for approvals",
+        "node2 is the leader. 1 problem needs attention. For 3 h 3 min",
+        "The study readmission-within-30-days is waiting for approvals: it has 1 of 3.",
+        "Latest model 12 s ago version 63 of digits",
+        "Studies digits trains: round 64 refused by node4 version 63 · Accuracy: 95.9 %",
+        "mortgages is queued not approved by node1 and node3 readmission-within-30-days is waiting for approvals",
         "sepsis paused: an operator at node1 paused it version 41 · AUROC: ",
         "trial-4 finished: it has trained 20 rounds",
-        "2 more finished before p2pfl-node study list Is digits getting better?",
-        "node4 rests: it has refused the study",
+        "2 more finished p2pfl-node study list Learning curve of digits",
+        "node4 is inactive: it has refused the study",
     ],
-    "amounts": [
-        "error in euros 1,581 version 62, on 12,000 rows of all sites",
+    "regression": [
+        "error in euros 1,581 version 62, on 12,000 samples from all sites",
         "Version 40 was better: error in euros 1,300.",
         "digits trains: round 64 version 63 · error in euros: 1,581",
         "sepsis paused: an operator at node1 paused it version 63 · Loss: 0.3105",
     ],
     "paused": [
         "Training is paused.",
-        "digits is paused. p2pfl-node study resume digits lets it go on.",
+        "digits is paused. Run p2pfl-node study resume digits",
         "0 other problems",
     ],
     "all-finished": [
-        "node2 leads. All studies are finished.",
-        "No study is left to train. p2pfl-node study start FILE starts the next one.",
-        "2 more nodes may fail, and the cluster goes on.",
+        "node2 is the leader. All studies are finished.",
+        "No study is left to train. Run p2pfl-node study start FILE",
+        "The cluster tolerates 2 more node failures.",
         "Studies digits finished: it has trained 63 rounds version 63",
-        "node3 has nothing to train",
+        "node3 is idle",
     ],
     "hospitals": [
-        "porto-university-hospital-1 leads. graz-university-hospital-1 is missing.",
+        "porto-university-hospital-1 is the leader. graz-university-hospital-1 is missing.",
         "Round 64: 11 of 11 have finished training.",
-        "5 more nodes may fail, and training goes on.",
+        "Training tolerates 5 more node failures.",
     ],
     "removed": [
-        "node0 is outside. It is not a member.",
-        "Add it, if it should take part. HOST is where the others reach it.",
+        "node0 is not a member. Not participating.",
+        "Add it if it should participate.",
         "On any other node: p2pfl-node member add node0 --host HOST",
         "0 nodes down 0 sites missing 1 other problem",
-        "The members go on without it.",
+        "The cluster runs without this node.",
     ],
     "two-down": [
         "node3 and node4 are missing.",
@@ -154,12 +160,12 @@ ANSWERS = {
 }
 
 
-WITH_A_LIST = {"queue", "amounts", "first-approvals", "paused", "all-finished"}
-"""The scenes in which there is more to say of studies than that one trains."""
+WITH_A_LIST = {"queue", "regression", "first-approvals", "paused", "all-finished"}
+"""Scenes that show the study list, which is hidden if the only study is training."""
 
 
 @pytest.mark.parametrize("scene", SCENES)
-async def test_each_question_is_answered(console: Shown, scene: str) -> None:
+async def test_console_shows_expected_texts_for_each_scene(console: Shown, scene: str) -> None:
     await console.show(SCENES[scene]())
     text = await console.text()
     for answer in ANSWERS[scene]:
@@ -168,7 +174,7 @@ async def test_each_question_is_answered(console: Shown, scene: str) -> None:
 
 
 @pytest.mark.parametrize("scene", ["healthy", "disk-full", "minority", "queue"])
-async def test_there_is_no_accessibility_fault(console: Shown, scene: str) -> None:
+async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: Shown, scene: str) -> None:
     await console.show(SCENES[scene]())
     for width, scheme in itertools.product(WIDTHS, ("light", "dark")):
         await console.page.emulate_media(color_scheme=cast(Scheme, scheme))
@@ -185,14 +191,14 @@ async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser:
         assert "north south east" in await seen.text()
 
 
-async def test_a_page_takes_at_most_100_kilobytes(browser: Browser) -> None:
+async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser) -> None:
     async with shown(browser, healthy(), models=1000) as seen:
         network = await seen.page.context.new_cdp_session(seen.page)
         await network.send("Network.enable")
         sizes: Counter[str] = Counter()
 
         def received(data: dict[str, Any]) -> None:
-            # Chromium may tell the encoded length of a stream later than the page draws it.
+            # Chromium may report a stream's encoded length after the page has rendered it.
             sizes[data["requestId"]] += data["dataLength"]
 
         def finished(data: dict[str, Any]) -> None:
@@ -205,15 +211,15 @@ async def test_a_page_takes_at_most_100_kilobytes(browser: Browser) -> None:
         assert 50_000 < sizes.total() <= MOST_BYTES
 
 
-async def test_a_change_is_on_the_page_within_a_quarter_of_a_second(console: Shown) -> None:
+async def test_status_change_appears_within_250_ms(console: Shown) -> None:
     await console.show(SCENES["leader-killed"]())
     began = time.monotonic()
     await console.show(healthy(leader="node1", term=6))
     assert time.monotonic() - began < 0.25 + SLACK_S
-    assert "node1 leads." in await console.text()
+    assert "node1 is the leader." in await console.text()
 
 
-async def test_a_new_model_is_on_the_page(console: Shown) -> None:
+async def test_new_model_appears_without_reload(console: Shown) -> None:
     await console.show(healthy())
     console.node.entries = lineage(MODELS + 1)
     status = healthy()
@@ -224,7 +230,7 @@ async def test_a_new_model_is_on_the_page(console: Shown) -> None:
     console.node.entries = lineage()
 
 
-async def test_the_scale_has_two_ends_as_soon_as_two_models_are_judged(browser: Browser) -> None:
+async def test_curve_scale_shows_min_and_max_once_two_models_are_evaluated(browser: Browser) -> None:
     async with shown(browser, healthy(), models=2) as seen:
         assert await seen.page.inner_text("#scale") == "54.2 %"
         seen.node.entries = lineage(3)
@@ -232,10 +238,10 @@ async def test_the_scale_has_two_ends_as_soon_as_two_models_are_judged(browser: 
         assert (await seen.page.inner_text("#scale")).split("\n") == ["58.7 %", "54.2 %"]
 
 
-async def test_the_curve_shows_what_is_watched_and_the_model_that_is_best(browser: Browser) -> None:
-    async with shown(browser, SCENES["amounts"]()) as seen:
+async def test_curve_plots_monitored_metric_and_marks_best_model(browser: Browser) -> None:
+    async with shown(browser, SCENES["regression"]()) as seen:
         labels = await seen.page.locator("#metrics label").all_inner_texts()
-        assert labels == ["Loss", "error in euros (less is better)"], "nobody has right answers"
+        assert labels == ["Loss", "error in euros (lower is better)"], "regression has no accuracy"
         await expect(seen.page.get_by_label("error in euros")).to_be_checked()
         assert (await seen.page.inner_text("#scale")).split("\n") == ["1,679", "1,300"]
         assert await seen.page.locator("#curve .hole").get_attribute("x1") == "40.5"
@@ -243,7 +249,7 @@ async def test_the_curve_shows_what_is_watched_and_the_model_that_is_best(browse
         assert "%" not in await seen.page.inner_text("#scale")
 
 
-async def test_somebody_may_look_at_all_models(browser: Browser) -> None:
+async def test_show_all_button_loads_full_lineage(browser: Browser) -> None:
     async with shown(browser, healthy(), models=300) as seen:
         await expect(seen.page.locator("#curve")).to_have_attribute("aria-valuemin", "200")
         await seen.page.get_by_role("button", name="show all").click()
@@ -251,7 +257,7 @@ async def test_somebody_may_look_at_all_models(browser: Browser) -> None:
         await expect(seen.page.get_by_role("button", name="show all")).to_have_count(0)
 
 
-async def test_a_page_that_lost_its_node_says_so_and_finds_it_again(browser: Browser, tmp_path: Path) -> None:
+async def test_console_reports_disconnection_and_reconnects(browser: Browser, tmp_path: Path) -> None:
     node = FakeNode()
     node.state = healthy()
     settings = Operator(port=free_ports())
@@ -260,48 +266,50 @@ async def test_a_page_that_lost_its_node_says_so_and_finds_it_again(browser: Bro
     async with operator_api(settings, tmp_path) as api:
         with api.attach(node):
             await seen.open()
-        # The node ends its work, and its API says why.
-        api.set_unavailable_reason("the disk is full; this node waits for space, and goes on by itself")
-        await expect(seen.page.locator("#reign")).to_contain_text("the disk is full; this node waits for space")
-        assert "No answer from node0. All below is " in await seen.text()
+        # The node detaches, and its API reports the reason.
+        api.set_unavailable_reason("the disk is full; this node is waiting for space")
+        await expect(seen.page.locator("#reign")).to_contain_text("the disk is full; this node is waiting for space")
+        assert "No response from node0. Data is " in await seen.text()
     # The whole process is gone.
-    await expect(seen.page.locator("#reign")).to_have_text("This page tries again every second.")
+    await expect(seen.page.locator("#reign")).to_have_text("Retrying every second.")
     assert "not connected" in await seen.text()
     found = await Axe().run(seen.page)
     assert found.violations_count == 0, found.generate_report()
     async with operator_api(settings, tmp_path) as api:
         with api.attach(node):
-            await expect(seen.page.locator("#who")).to_have_text("node2 leads.")
+            await expect(seen.page.locator("#who")).to_have_text("node2 is the leader.")
             assert "live" in await seen.text()
     await window.close()
 
 
-async def test_a_node_that_says_nothing_is_lost_too(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its machine has lost power, or its process hangs: the connection stays, and nothing comes."""
+async def test_console_treats_silent_connection_as_disconnected(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a power loss or a hang, the connection stays open but no data arrives."""
     async with shown(browser, healthy()) as seen:
         await seen.page.clock.install()
         await seen.open()
         monkeypatch.setattr(console_module, "KEEPALIVE_INTERVAL_S", 1e9)
         await seen.page.clock.fast_forward(7000)
-        await expect(seen.page.locator("#who")).to_have_text("No answer from node0.")
-        await expect(seen.page.locator("#who")).to_have_text("node2 leads.")
+        await expect(seen.page.locator("#who")).to_have_text("No response from node0.")
+        await expect(seen.page.locator("#who")).to_have_text("node2 is the leader.")
 
 
-async def test_a_page_opened_while_the_node_has_no_space_says_why(browser: Browser, tmp_path: Path) -> None:
+async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Browser, tmp_path: Path) -> None:
     settings = Operator(port=free_ports())
     async with operator_api(settings, tmp_path) as api, await browser.new_context() as window:
         api.set_unavailable_reason("the disk is full")
         page = await window.new_page()
         await page.goto(f"http://127.0.0.1:{settings.port}/")
-        await expect(page.locator("main")).to_contain_text("This node can't work. the disk is full")
+        await expect(page.locator("main")).to_contain_text("Node unavailable. the disk is full")
 
 
-async def test_the_keyboard_reaches_every_model_and_every_metric(console: Shown) -> None:
+async def test_models_and_metrics_are_reachable_by_keyboard(console: Shown) -> None:
     await console.show(healthy())
     keyboard, curve = console.page.keyboard, console.page.locator("#curve")
     await console.page.evaluate("document.activeElement.blur()")
     await keyboard.press("Tab")
-    await expect(console.page.get_by_label("Right answers")).to_be_focused()
+    await expect(console.page.get_by_label("Accuracy")).to_be_focused()
     await keyboard.press("ArrowRight")
     await expect(console.page.get_by_label("F1")).to_be_checked()
     await keyboard.press("ArrowLeft")
@@ -314,10 +322,10 @@ async def test_the_keyboard_reaches_every_model_and_every_metric(console: Shown)
     reading = await curve.get_attribute("aria-valuetext")
     assert reading is not None
     assert reading.startswith("Version 31 ")
-    assert "node1 led · 4 of 5 sites, not node3 (it did not finish in time)" in reading
+    assert "leader: node1 · 4 of 5 sites, absent: node3 (it did not finish in time)" in reading
 
 
-async def test_what_peers_say_is_text(console: Shown) -> None:
+async def test_html_in_fault_text_is_escaped(console: Shown) -> None:
     evil = "<img src=x onerror=\"document.title='taken'\">"
     await console.show(healthy(faults=[f"training: {evil}"]))
     text = await console.text()
@@ -325,13 +333,13 @@ async def test_what_peers_say_is_text(console: Shown) -> None:
     assert await console.page.locator("img").count() == 0
 
 
-async def test_a_visitor_of_the_demo_kills_the_leader_and_starts_it_again(browser: Browser) -> None:
+async def test_demo_buttons_kill_and_restart_leader(browser: Browser) -> None:
     async with shown(browser, healthy()) as seen:
         assert await seen.page.get_by_role("button").count() == 0
         asked: list[str] = []
 
         async def front(route: Route) -> None:
-            """What the demo's front does: it marks the page, and takes orders."""
+            """Imitate the demo's proxy: add its meta tag to the page, and accept commands."""
             if route.request.method == "POST":
                 asked.append(urlsplit(route.request.url).path)
                 return await route.fulfill(status=202)
@@ -343,11 +351,11 @@ async def test_a_visitor_of_the_demo_kills_the_leader_and_starts_it_again(browse
         await seen.page.route("**/demo/**", front)
         await seen.open()
         await seen.page.get_by_role("button", name="Kill the leader").click()
-        # The next leader misses the dead node some seconds before the node of this page does.
+        # The new leader detects the dead node a few seconds before this page's node does.
         await seen.show(missing("down"))
-        await seen.page.get_by_role("button", name="Start node4 again").wait_for()
+        await seen.page.get_by_role("button", name="Restart node4").wait_for()
         await seen.show(SCENES["leader-killed"]())
-        await seen.page.get_by_role("button", name="Start node2 again").click()
+        await seen.page.get_by_role("button", name="Restart node2").click()
         await expect(seen.page.get_by_role("button", name="Kill the leader")).to_have_count(0)
         assert asked == ["/demo/kill", "/demo/start/node2"]
         found = await Axe().run(seen.page)

@@ -1,8 +1,8 @@
-"""Makes what a release leaves on its users' disks: ``python -m tests.releases.make_stored FOLDER``, in its checkout.
+"""Records a release's on-disk state. Run ``python -m tests.releases.make_stored DIRECTORY`` in its checkout.
 
-FOLDER/clean has a cluster of three nodes that was stopped, FOLDER/killed the same one some rounds later, ended by
-kill -9 while a finished update waited. Beside them lie clean.json and killed.json with what a later release must read,
-and all of it as stored.tar.xz. The keys are for tests only.
+DIRECTORY/clean is a three-node cluster after a clean shutdown. DIRECTORY/killed is the same cluster a few rounds later,
+after kill -9 with a pending update. clean.json and killed.json list what a later release must read from them, and
+stored.tar.xz contains all of it. The keys are for tests only.
 """
 
 import csv
@@ -31,7 +31,7 @@ from tests.releases.stored import NODES, PORT, Cluster
 WITHIN_S = 180.0
 TOLD = ("version", "round", "digest", "base", "updates", "samples", "metrics", "rolled_back_to")
 ENTRIES = 4400
-"""More than the log has before it begins anew with a snapshot."""
+"""More log entries than it takes to trigger compaction into a snapshot."""
 
 TASK = """import torch
 from torch import nn
@@ -101,7 +101,7 @@ data = "payments"
 
 
 class Maker:
-    """Has a cluster live through all that leaves something on a disk."""
+    """Drives a cluster through every operation that leaves data on disk."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -114,7 +114,7 @@ class Maker:
         self._study("digits")
         self._until("digits has version 3", lambda: self._newest("digits") >= 3)
         self.cluster.call("model", "rollback", "1")
-        self._until("digits goes on", lambda: self.cluster.lineage("digits")[-1]["rolled_back_to"] is None)
+        self._until("digits resumes", lambda: self.cluster.lineage("digits")[-1]["rolled_back_to"] is None)
         self.cluster.call("study", "stop", "digits")
         for name in ("loans", "small"):
             self._study(name)
@@ -132,9 +132,9 @@ class Maker:
 
         process = self._start()
         before = self._newest("loans-on")
-        self._until("loans-on trains on", lambda: self._newest("loans-on") >= before + 2)
+        self._until("loans-on resumes", lambda: self._newest("loans-on") >= before + 2)
         self._tell("killed")
-        until(self._has_work_under_way, "a finished update that waits", within_s=WITHIN_S, every_s=0.02)
+        until(self._has_work_under_way, "a pending update", within_s=WITHIN_S, every_s=0.02)
         for pid in (process.pid, *_descendants(process.pid)):
             os.kill(pid, signal.SIGKILL)
         process.wait()
@@ -174,7 +174,7 @@ class Maker:
         file = self.folder / "studies" / f"{name}.toml"
         file.write_text(f'name = "{name}"\n{STUDIES[name]}')
         if "_task:" in STUDIES[name]:
-            said = self.cluster.run("check", file).stderr  # which code is here
+            said = self.cluster.run("check", file).stderr  # the error contains the code's digest
             file.write_text(f'{file.read_text()}code = "sha256:{said.rpartition("sha256:")[2][:64]}"\n')
         self.cluster.call("study", "start", file, node="node0")
         for node in NODES[1:] if is_approved else ():
@@ -200,7 +200,7 @@ class Maker:
         self.cluster.call("pki", "distribute", authority / "revoked.pem")
 
     def _fill_log(self) -> None:
-        """Have the log begin anew with a snapshot. Each entry says again what is known."""
+        """Trigger log compaction by repeating an approval, which changes no state."""
         digest = self.cluster.studies()["loans-on"]["digest"]
         body = json.dumps({"type": "Decide", "study": "loans-on", "digest": digest, "approves": True})
 
@@ -230,7 +230,7 @@ class Maker:
         return max((each["version"] for each in self.cluster.lineage(name)), default=-1)
 
     def _tell(self, name: str) -> None:
-        """Write down what a later release must read."""
+        """Record what a later release must read."""
         studies = [
             {
                 "name": study,
@@ -246,7 +246,7 @@ class Maker:
         shutil.copytree(self.folder, self.home / name, symlinks=True, ignore=shutil.ignore_patterns("*.sock"))
 
     def _pack(self) -> None:
-        """Equal files lie beside each other, so the archive has each model once."""
+        """Write the archive. Files of the same name are adjacent, so that duplicate models compress away."""
         inside = [path for name in ("clean", "killed") for path in (self.home / name).rglob("*")]
         wanted = sorted(
             (path for path in inside if path.is_file() or not any(path.iterdir())), key=lambda path: (path.name, path)
@@ -274,7 +274,7 @@ def _write_loans(path: Path, chance: random.Random) -> None:
 
 
 def _mostly_zeros() -> dict[str, NDArray[np.float32]]:
-    """Return the paper's network with nearly all of it dead: zeros take no room, and training leaves them alone."""
+    """Return the paper's network with mostly zero weights, which compress well and which training does not change."""
     draw = np.random.default_rng(1)
     layers = {"hidden1": (128, 784), "hidden2": (2096, 128), "output": (10, 2096)}
     tensors: dict[str, NDArray[np.float32]] = {

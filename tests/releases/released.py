@@ -1,4 +1,4 @@
-"""The code of released versions, out of this repository's history."""
+"""Extracts the code of released versions from the git history."""
 
 import io
 import shutil
@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def has_code(release: str) -> bool:
-    """Tell whether the history is here, and reaches back to a release; a tarball and a shallow clone have none."""
+    """Return whether the git history contains a release; a tarball or a shallow clone does not."""
     if shutil.which("git") is None:
         return False
     asked = subprocess.run(
@@ -20,7 +20,7 @@ def has_code(release: str) -> bool:
 
 
 def unpack_code(release: str, folder: Path) -> None:
-    """Put a release's package ``appliance`` into a folder."""
+    """Extract a release's ``appliance`` package into a directory."""
     packed = subprocess.run(["git", "archive", release, "appliance"], cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
         archive.extractall(folder, filter="data")

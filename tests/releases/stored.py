@@ -1,4 +1,4 @@
-"""What released versions have stored: an archive for each, made by ``make_stored.py``."""
+"""The on-disk state of released versions: one archive per release, recorded by ``make_stored.py``."""
 
 import json
 import os
@@ -17,24 +17,24 @@ UNSIGNED = {"b76272b"}
 """Releases that did not sign log entries, and so wrote no evidence."""
 NODES: tuple[NodeName, ...] = ("node0", "node1", "node2")
 PORT = 25_000
-"""The first one of the stored nodes."""
+"""The base port of the recorded clusters."""
 PORTS = 40
 
 
 def unpack(release: str, folder: Path) -> None:
-    """Put a release's two clusters, ``clean`` and ``killed``, into a folder, and what is known of each beside it."""
+    """Extract a release's two clusters, ``clean`` and ``killed``, and their expected contents into a directory."""
     with tarfile.open(HERE / f"{release}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
 
 
 class Cluster:
-    """The folder of such a cluster, and what its commands say: those of this version."""
+    """A recorded cluster's directory, operated with the current version's command line."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
     def move_ports(self, base: int) -> None:
-        """Have its nodes listen on others than when they were stored."""
+        """Move the nodes' ports to the range that starts at ``base``."""
         for file in self.folder.glob("*/node.toml"):
             text = re.sub(r"port = (25\d{3})", lambda found: f"port = {base + int(found[1]) - PORT}", file.read_text())
             file.write_text(text)
@@ -45,12 +45,12 @@ class Cluster:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
 
     def run(self, *words: str | Path, node: NodeName = "node1") -> "subprocess.CompletedProcess[str]":
-        """Return how a command ended that was typed at one of the nodes."""
+        """Run a command with one node's configuration."""
         environment = {**os.environ, "P2PFL_CONFIG": str(self.folder / node / "node.toml")}
         return subprocess.run(_command(*words), capture_output=True, text=True, env=environment, check=False)
 
     def call(self, *words: str | Path, node: NodeName = "node1") -> str:
-        """Return what a command prints, which must not fail."""
+        """Run a command that must succeed, and return its standard output."""
         done = self.run(*words, node=node)
         assert not done.returncode, f"{words}: {done.stderr}"
         return done.stdout
@@ -59,7 +59,7 @@ class Cluster:
         return self.run("status", "--json").returncode == 0
 
     def studies(self) -> dict[StudyName, Any]:
-        """Return each study as ``GET /v1/studies`` has it."""
+        """Return each study as ``GET /v1/studies`` reports it."""
         return {each["study"]["name"]: each for each in json.loads(self.call("study", "list", "--json"))}
 
     def lineage(self, study: StudyName) -> list[dict[str, Any]]:

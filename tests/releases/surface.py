@@ -1,7 +1,7 @@
-"""What users may build on, read from the code: ``python -m tests.releases.surface`` prints it as JSON.
+"""Extracts the public surface from the code. ``python -m tests.releases.surface`` prints it as JSON.
 
-Each release leaves its surface in this folder, under the name of its commit, and test_surface.py holds all later ones
-to it. Where code has moved, correct the places below: what is on the left of them stays.
+Each release records its surface in this directory, and test_surface.py checks later versions against it. When code
+moves, update the import paths in the tables below. Their keys are part of the records and must not change.
 """
 
 import importlib
@@ -37,7 +37,7 @@ GIVEN = {
     "query of POST /v1/work/*/failure": "appliance.site.server:_FailureQuery",
     "PUT /v1/studies/*/gain": "appliance.common.model_metadata:Gain",
 }
-"""What users write."""
+"""Inputs that users write."""
 ANSWERS = {
     "GET /v1/status": "appliance.operator.views:Status",
     "GET /v1/studies []": "appliance.operator.views:StudyDetails",
@@ -54,7 +54,7 @@ ROWS = {
     "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
     "Node.studies": ("appliance.sdk.node:study_row", "GET /v1/studies []"),
 }
-"""The function that makes each kind of row, and the answer that it takes."""
+"""For each kind of row: the function that builds it, and the response that it is built from."""
 FORMATS = {
     "mesh": "appliance.protocol.messages:MeshMessage",
     "mesh: hello": "appliance.mesh.stream:Hello",
@@ -82,7 +82,7 @@ FORMATS = {
     "trainer/own": "appliance.trainer.personalization.store:LocalModelRecord",
     "trainer/privacy": "appliance.trainer.privacy.ledger:LedgerEntry",
 }
-"""What other nodes of this release say, and what lies in its folders."""
+"""Wire and on-disk formats."""
 PYTHON = {
     "appliance.trainer.task": ("Task", "Samples", "Stored"),
     "appliance.trainer.datasets": ("load",),
@@ -92,13 +92,13 @@ PYTHON = {
     "appliance.site.client": ("Work", "Site", "NodeGoneError", "RoundOverError"),
     "p2pfl_node": tuple(p2pfl_node.__all__),
 }
-"""What the documents and examples import, or did."""
+"""Names that the documentation and examples import, or used to import."""
 ONLY = {"Counts": {"none", "of", "of_classes", "with_own", "encode"}}
-"""Of these classes, no more is promised. Of all others, everything without an underline."""
+"""The public members of these classes. For all other classes, every name without a leading underscore is public."""
 
 
 def surface() -> dict[str, Any]:
-    """Return all of it, in what JSON has."""
+    """Return the whole surface, using JSON types only."""
     found = {
         "commands": commands(_found("appliance.cli.main:main")),
         "given": {name: fields(_found(place)) for name, place in GIVEN.items()},
@@ -122,7 +122,7 @@ def _found(place: str) -> Any:
 
 
 def commands(command: click.Command, path: str = "p2pfl-node") -> dict[str, Any]:
-    """Return what each command takes: arguments by their place, options by each of their names."""
+    """Return each command's parameters: arguments by position, and options by each of their names."""
     context = click.Context(command)
     if isinstance(command, click.Group):
         inner = {name: command.get_command(context, name) for name in command.list_commands(context)}
@@ -147,11 +147,11 @@ def _parameter(parameter: click.Parameter) -> dict[str, Any]:
     return {key: json.loads(json.dumps(value, default=str)) for key, value in said.items() if value is not None}
 
 
-# --- what is written and answered -------------------------------------------------------------------------------------
+# --- inputs and responses ---------------------------------------------------------------------------------------------
 
 
 def fields(kind: Any) -> dict[str, Any]:
-    """Return every field below a type by its path: what may be there, within which limits, and by default."""
+    """Return every nested field of a type by its path, with its types, constraints and default."""
     told: dict[str, Any] = {}
     _note(kinds.type_info(kind), "", told, ())
     del told[""]
@@ -203,12 +203,12 @@ def _note_fields(info: kinds.StructType, path: str, told: dict[str, Any], seen: 
         entry = told.setdefault(inner, {"type": []})
         if field.required:
             entry["required"] = True
-        elif field.default is not msgspec.NODEFAULT and not isinstance(field.default, msgspec.Struct):  # has its own
+        elif field.default is not msgspec.NODEFAULT and not isinstance(field.default, msgspec.Struct):  # see its fields
             entry["default"] = msgspec.to_builtins(field.default, enc_hook=str)
 
 
 def rows() -> dict[str, list[str]]:
-    """Return the keys of the rows that ``Node`` returns, without the metrics that a task names itself."""
+    """Return the keys of the rows that ``Node`` returns, without custom task metrics."""
     made = {name: _found(row)(_sample(kinds.type_info(_found(ANSWERS[view])))) for name, (row, view) in ROWS.items()}
     return {name: sorted(key for key in row if not key.startswith("own.")) for name, row in made.items()}
 
@@ -217,7 +217,7 @@ def rows() -> dict[str, list[str]]:
 
 
 def routes() -> dict[str, list[str]]:
-    """Return the routes that aiohttp has for each listener, without the console's own files."""
+    """Return the routes of each listener, without the console's static files."""
     nothing: Any = None
     served = {
         "operator socket": [*read_routes(nothing, Path()), *admin_routes(nothing)],
@@ -236,7 +236,7 @@ def routes() -> dict[str, list[str]]:
 
 
 def metrics() -> dict[str, list[str]]:
-    """Return all metrics with their labels: those of a node that knows everything."""
+    """Return all metrics with their labels, from a node whose status has every field set."""
     made = {name: _sample(kinds.type_info(_found(place))) for name, place in ANSWERS.items()}
 
     class Node:
@@ -258,7 +258,7 @@ def metrics() -> dict[str, list[str]]:
 
 
 def _sample(info: Any) -> Any:
-    """Return some value of a type, with everything in it that can be there."""
+    """Return a sample value of a type, with all optional parts present."""
     match info:
         case kinds.UnionType():
             return _sample(next(each for each in info.types if not isinstance(each, kinds.NoneType)))
@@ -286,7 +286,7 @@ def _sample(info: Any) -> Any:
 
 
 def python() -> Iterator[tuple[str, Any]]:
-    """Yield what users import, with how it is called: a parameter that may be left out ends with ``?``."""
+    """Yield each public Python name with its signature. An optional parameter ends with ``?``."""
     for module, names in PYTHON.items():
         for name in names:
             value = _found(f"{module}:{name}")
@@ -324,7 +324,7 @@ def _called(value: object) -> str:
 
 
 def files() -> dict[str, list[str]]:
-    """Return what Ansible, systemd, the packages and Prometheus' rules promise."""
+    """Return the public names in Ansible, systemd, the packages and the Prometheus rules."""
 
     def lines(pattern: str, *places: str) -> list[str]:
         texts = [path.read_text() for place in places for path in ROOT.glob(place) if path.is_file()]
@@ -349,7 +349,7 @@ def files() -> dict[str, list[str]]:
 
 
 def written(value: Any, depth: int = 3) -> str:
-    """Return JSON with a line for each thing of the surface, so that people can read what has changed."""
+    """Format JSON with one line per item of the surface, for readable diffs."""
     if not depth or not isinstance(value, dict) or not value:
         return json.dumps(value)
     margin = " " * (4 - depth)

@@ -1,6 +1,6 @@
-"""What nobody uses is never written: whatever a release has stored is written again with the very same bytes.
+"""Everything that a release has stored re-encodes to identical bytes, because unused fields are never written.
 
-So digests, approvals and privacy accounts stay what they are.
+This keeps digests, approvals and privacy ledgers valid.
 """
 
 import json
@@ -31,10 +31,10 @@ from tests.releases.stored import RELEASES, UNSIGNED, unpack
 DIGEST_BYTES = 32
 
 LONGER = {"b76272b"}
-"""Their nodes can't read what later ones commit. So records of consensus, and what is in them, may get new places."""
+"""Releases that can't read later commits anyway, so their consensus records and payloads may gain fields."""
 
 DEFAULTS = "sha256:6ea08959e441cb7c74e360841dae59c85e4e3467da0e503cd5e1f53afa9418da"
-"""Of a study file with nothing but ``name = "x"``."""
+"""The digest of a study file that contains only ``name = "x"``."""
 
 
 @pytest.fixture(scope="module", params=RELEASES)
@@ -62,7 +62,7 @@ def payloads(file: Path) -> Iterator[bytes]:
 
 
 def is_again(stored: bytes | memoryview, written: bytes, release: str) -> bool:
-    """Say whether what a release has stored is written again, with the same bytes or as ``LONGER`` says."""
+    """Return whether the new bytes equal the stored ones, or extend them for a release in ``MAY_GAIN_FIELDS``."""
     if release not in LONGER:
         return written == stored
     return _is_part(msgspec.msgpack.decode(stored), msgspec.msgpack.decode(written))
@@ -77,12 +77,12 @@ def _is_part(stored: object, written: object) -> bool:
 
 
 def entries(state: Path) -> Iterator[consensus.Entry]:
-    """Yield what a log has."""
+    """Yield the entries of a node's log."""
     for payload in payloads(state / "consensus/log"):
         yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._EntryRecord))
 
 
-def test_consensus(stored: Path, release: str) -> None:
+def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
     for state in states(stored):
         for file in (state / "consensus/vote", state / "consensus/log"):
             for payload in payloads(file):
@@ -93,7 +93,7 @@ def test_consensus(stored: Path, release: str) -> None:
         assert is_again(snapshot.state, Studies.decode(snapshot.state).encode(), release)
 
 
-def test_entries(stored: Path, release: str) -> None:
+def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
     kinds = set()
     for state in states(stored):
         content = (state / "consensus/log").read_bytes()
@@ -112,7 +112,7 @@ def checked(file: Path, magic: bytes) -> memoryview:
     return memoryview(content)[len(magic) + DIGEST_BYTES :]
 
 
-def test_what_a_node_keeps(stored: Path, release: str) -> None:
+def test_stored_evaluations_shares_and_updates_round_trip(stored: Path, release: str) -> None:
     residuals = updates = 0
     for state in states(stored):
         content = checked(state / "judgements", evaluations.EvaluationStore._MAGIC)
@@ -127,11 +127,11 @@ def test_what_a_node_keeps(stored: Path, release: str) -> None:
             content = checked(state / "update/update", models.UpdateStore._MAGIC)
             assert msgspec.msgpack.encode(models._record_decoder.decode(content)) == content
             updates += 1
-    assert residuals, "nothing tried"
-    assert updates, "nothing tried"
+    assert residuals, "the archive has no residual"
+    assert updates, "the archive has no pending update"
 
 
-def test_evidence_store(stored: Path, release: str) -> None:
+def test_stored_evidence_round_trips(stored: Path, release: str) -> None:
     files = [file for state in states(stored) for file in state.glob("evidence")]
     assert files or release in UNSIGNED
     for file in files:
@@ -139,7 +139,7 @@ def test_evidence_store(stored: Path, release: str) -> None:
             assert store._encoder.encode(store._decoder.decode(payload)) == payload
 
 
-def test_what_a_trainer_keeps(stored: Path) -> None:
+def test_stored_checkpoint_and_privacy_ledger_round_trip(stored: Path) -> None:
     for state in states(stored):
         content = checked(state / "trainer/checkpoint/checkpoint", checkpoint._MAGIC)
         header = checkpoint._decode(content).header
@@ -156,8 +156,8 @@ def studies(stored: Path, cluster: str) -> dict[StudyName, StudyState]:
     return Studies.decode(decode_snapshot(payload).state).by_name
 
 
-def test_studies_have_their_digests(stored: Path) -> None:
-    """Approvals and privacy accounts are filed under them."""
+def test_study_digests_are_unchanged(stored: Path) -> None:
+    """Approvals and privacy ledgers are keyed by them."""
     assert Study(name="x").digest == DEFAULTS
     for cluster in ("clean", "killed"):
         told = json.loads((stored / f"{cluster}.json").read_text())["studies"]
@@ -165,8 +165,8 @@ def test_studies_have_their_digests(stored: Path) -> None:
         assert found == {each["name"]: each["digest"] for each in told}
 
 
-def test_tasks_have_their_fingerprints_and_code_its_digest(stored: Path, tmp_path: Path) -> None:
-    """A lineage goes on only with the task that it began with."""
+def test_task_fingerprints_and_code_digests_are_unchanged(stored: Path, tmp_path: Path) -> None:
+    """A lineage can only continue with the task that it started with."""
     node = load(stored / "clean/node0/node.toml")
     for state in studies(stored, "clean").values():
         task = task_loader.load(state.study.task, node.data[state.study.task.data], tmp_path, node.studies.code)

@@ -1,4 +1,4 @@
-"""Nodes of neighbouring releases work together: what the older one can't read is declared in ``protocol/versioning.py``."""
+"""Adjacent releases interoperate: anything that the older one can't read is declared in ``protocol/versioning.py``."""
 
 import copy
 import json
@@ -12,7 +12,7 @@ from tests.releases.surface import surface
 from tests.releases.test_surface import RELEASES, Surface
 
 ALONE = {"b76272b"}
-"""Its nodes don't hear those of later releases."""
+"""Releases whose nodes can't communicate with later ones."""
 ASKED = (("given", "study file"), ("given", "POST /v1/requests"))
 TOLD = tuple(
     ("formats", name)
@@ -30,12 +30,12 @@ TOLD = tuple(
 
 
 def called(path: str) -> str:
-    """Return what ``NEW`` calls a field."""
+    """Return a field's name in ``FEATURE_VERSIONS``."""
     return re.sub(r".*<(\w+)>", r"\1", path).removeprefix("StartStudy.study.")
 
 
 def names(found: Surface, places: Collection[tuple[str, str]]) -> Iterator[str]:
-    """Yield each field there, and each word that it can have."""
+    """Yield each field of these formats, and each of its literal values."""
     for section, name in places:
         for path, entry in found[section][name].items():
             key = called(path)
@@ -44,7 +44,7 @@ def names(found: Surface, places: Collection[tuple[str, str]]) -> Iterator[str]:
 
 
 def undeclared(before: Surface, now: Surface, declared: Collection[str]) -> set[str]:
-    """Return what older nodes would get and can't read. What nodes say by themselves can't have a new value at all."""
+    """Return the undeclared features that older nodes can't read. A new value in a node's own message always counts."""
     asked = set(names(now, ASKED)) - set(names(before, ASKED))
     told = set(names(now, TOLD)) - set(names(before, TOLD)) - asked
     known = tuple(f"{name}{end}" for name in declared for end in (".", " = "))
@@ -53,20 +53,20 @@ def undeclared(before: Surface, now: Surface, declared: Collection[str]) -> set[
 
 
 @pytest.fixture(scope="module")
-def today() -> Surface:
+def current_surface() -> Surface:
     return surface()
 
 
-def test_each_release_has_a_number_of_its_own() -> None:
+def test_protocol_version_is_incremented_for_each_release() -> None:
     assert len({release.stem for release in RELEASES} - ALONE) + 1 == PROTOCOL_VERSION, (
-        "raise PROTOCOL after each release"
+        "increment PROTOCOL_VERSION after each release"
     )
 
 
-def test_all_that_is_new_is_declared(today: Surface) -> None:
+def test_every_new_field_and_value_is_declared(current_surface: Surface) -> None:
     for release in RELEASES:
         if release.stem not in ALONE:
-            assert not undeclared(json.loads(release.read_text()), today, FEATURE_VERSIONS), (
+            assert not undeclared(json.loads(release.read_text()), current_surface, FEATURE_VERSIONS), (
                 f"{release.stem} can't read this"
             )
 
@@ -74,17 +74,17 @@ def test_all_that_is_new_is_declared(today: Surface) -> None:
 @pytest.mark.parametrize(
     "name", ["privacy.epsilon", "Steer.to", "Condition.lacks", "Opening.sealed.encoding", "GlobalModel.judged.loss"]
 )
-def test_what_is_not_declared_is_told(today: Surface, name: str) -> None:
-    before = copy.deepcopy(today)
+def test_undeclared_field_is_detected(current_surface: Surface, name: str) -> None:
+    before = copy.deepcopy(current_surface)
     for section, format_ in (*ASKED, *TOLD):
         told = before[section][format_]
         before[section][format_] = {path: entry for path, entry in told.items() if called(path) != name}
-    assert name in undeclared(before, today, ())
-    assert undeclared(before, today, {name}) == set()
+    assert name in undeclared(before, current_surface, ())
+    assert undeclared(before, current_surface, {name}) == set()
 
 
-def test_a_node_says_no_new_value(today: Surface) -> None:
-    before = copy.deepcopy(today)
+def test_new_value_in_node_message_is_detected_even_if_declared(current_surface: Surface) -> None:
+    before = copy.deepcopy(current_surface)
     before["formats"]["mesh"]["<Participation>.absence"]["type"].remove('"late"')
     value = 'Participation.absence = "late"'
-    assert undeclared(before, today, {value}) == {value}
+    assert undeclared(before, current_surface, {value}) == {value}

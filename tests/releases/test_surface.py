@@ -1,4 +1,4 @@
-"""What users wrote for an earlier release keeps working: commands, flags, keys, requests, metrics, Python names."""
+"""The surface of earlier releases keeps working: commands, flags, keys, requests, metrics and Python names."""
 
 import copy
 import importlib
@@ -15,13 +15,13 @@ from tests.releases.surface import PYTHON, ROOT, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 SAID = {"answers"}
-"""What users read. All else they write, or earlier nodes did."""
+"""Sections that users read. All others are written by users or by earlier nodes."""
 PARTED = {
     "b76272b": (
-        "formats / mesh / <DatagramKey",  # they agree on keys for datagrams, which nobody sends any more
-        "formats / consensus datagram /",  # they believe each other; later ones sign
-        "formats / leader's statement / <Roster>",  # their rounds are over before the versions hear each other
-        "formats / consensus/log / <entry>.0:entry.4:request",  # they had a place for it, and wrote nothing there
+        "formats / mesh / <DatagramKey",  # key agreement for datagrams, which later releases do not send
+        "formats / consensus datagram /",  # unsigned; later releases sign
+        "formats / leader's statement / <Roster>",  # their rounds end before the two versions communicate
+        "formats / consensus/log / <entry>.0:entry.4:request",  # reserved, but never written
     )
 }
 """Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
@@ -31,7 +31,7 @@ Surface = dict[str, Any]
 
 
 def gone(before: Surface, now: Surface) -> list[str]:
-    """Return a line for each thing that was made for one surface and fails with the other."""
+    """Return one line for each incompatible change between two surfaces."""
     return [
         f"{section} / {name}{f' / {key}' if key else ''}: {what}"
         for section, names in before.items()
@@ -41,25 +41,25 @@ def gone(before: Surface, now: Surface) -> list[str]:
 
 
 def _gone(old: Any, new: Any, *, is_said: bool) -> Iterator[tuple[str, str]]:
-    """Yield what is missing in a command, a struct, a list or a signature: its key, and what has happened to it."""
+    """Yield the key and a description of each incompatible change in a command, struct, list or signature."""
     if new is None:
-        yield "", "has gone"
+        yield "", "was removed"
     elif isinstance(old, list):
-        yield from (("", f"{each} has gone") for each in old if each not in new)
+        yield from (("", f"{each} was removed") for each in old if each not in new)
     elif isinstance(old, dict):
         for key, entry in old.items():
-            changes = ["has gone"] if key not in new else _changes(entry, new[key], is_said=is_said)
+            changes = ["was removed"] if key not in new else _changes(entry, new[key], is_said=is_said)
             yield from ((key, change) for change in changes)
         if not is_said:
-            # What is required in something new is required of nobody yet.
+            # A required field inside a new table breaks no existing input.
             added = (key for key in new if key not in old and ("." not in key or key.rpartition(".")[0] in old))
-            yield from ((key, "is new, and must be given") for key in added if new[key].get("required"))
+            yield from ((key, "is new and required") for key in added if new[key].get("required"))
     elif not _answers(new, old):
-        yield "", f"was {old}, and is {new}"
+        yield "", f"changed from {old} to {new}"
 
 
 def _answers(new: str, old: str) -> bool:
-    """Tell whether a function can be called as before: what is new in its parameters may be left out."""
+    """Return whether existing calls still work: new parameters must be optional and come last."""
     if new[0] != "(" or old[0] != "(":
         return new == old
     parameters, before = ([each for each in text[1:-1].split(", ") if each] for text in (new, old))
@@ -67,53 +67,53 @@ def _answers(new: str, old: str) -> bool:
 
 
 def _changes(old: dict[str, Any], new: dict[str, Any], *, is_said: bool) -> Iterator[str]:
-    """Yield what somebody who knows the old option or field gets wrong about the new one."""
+    """Yield each incompatible change to an option or field."""
     if is_said:
-        # A further word in a list of words is no surprise; another kind of value is one.
+        # A new enumeration value is compatible; a new type is not.
         is_word = all(kind[0] == '"' for kind in old["type"])
         if kinds := [k for k in new["type"] if k not in old["type"] and k[0] != '"' and not (is_word and k == "str")]:
-            yield f"may be {kinds}, too"
+            yield f"may also be {kinds}"
         return
     for key in ("type", "choices"):
         if lost := [
             each for each in old.get(key, ()) if each not in new.get(key, old[key]) and not _is_text(each, new)
         ]:
-            yield f"may not be {lost} any more"
+            yield f"no longer accepts {lost}"
     if new.get("required") and not old.get("required"):
-        yield "must be given"
+        yield "became required"
     if "default" in old and old["default"] != new.get("default"):
-        yield f"was {old['default']!r} by default, and is {new.get('default')!r}"
+        yield f"default changed from {old['default']!r} to {new.get('default')!r}"
     for key in ("many", "environment"):
         if key in old and old[key] != new.get(key):
-            yield f"{key} was {old[key]}, and is {new.get(key)}"
+            yield f"{key} changed from {old[key]} to {new.get(key)}"
     for key in (*LOWEST, *HIGHEST, "pattern"):
         was_word = all(each[0] == '"' for each in old.get("type", "?"))
         if key in new and not was_word and not _allows(key, old.get(key), new[key]):
-            yield f"{key} was {old.get(key)}, and is {new[key]}"
+            yield f"{key} changed from {old.get(key)} to {new[key]}"
 
 
 def _is_text(word: str, new: dict[str, Any]) -> bool:
-    """Tell whether a word of a list is let through where any text may stand."""
+    """Return whether a former enumeration value is still accepted as a string."""
     return word[0] == '"' and "str" in new["type"] and re.match(new.get("pattern", ""), json.loads(word)) is not None
 
 
 def _allows(key: str, old: Any, new: Any) -> bool:
-    """Tell whether a limit still lets through what an old one did."""
+    """Return whether the new constraint accepts everything that the old one did."""
     if old is None or key == "pattern":
         return bool(old == new)
     return bool(new <= old if key in LOWEST else new >= old)
 
 
 @pytest.fixture(scope="module")
-def today() -> Surface:
+def current_surface() -> Surface:
     return surface()
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
-def test_nothing_has_gone(release: Path, today: Surface) -> None:
+def test_surface_is_compatible_with_release(release: Path, current_surface: Surface) -> None:
     exempt = PARTED.get(release.stem, ())
-    missing = [line for line in gone(json.loads(release.read_text()), today) if not line.startswith(exempt)]
-    assert not missing, "\n".join([f"{release.stem} had what users miss today:", *missing])
+    missing = [line for line in gone(json.loads(release.read_text()), current_surface) if not line.startswith(exempt)]
+    assert not missing, "\n".join([f"incompatible changes since {release.stem}:", *missing])
 
 
 @pytest.mark.parametrize(
@@ -133,41 +133,41 @@ def test_nothing_has_gone(release: Path, today: Surface) -> None:
     ],
     ids=" ".join,
 )
-def test_what_is_taken_away_is_told(today: Surface, place: tuple[str, ...]) -> None:
-    changed = copy.deepcopy(today)
+def test_removed_item_is_detected(current_surface: Surface, place: tuple[str, ...]) -> None:
+    changed = copy.deepcopy(current_surface)
     *path, last = place
     inner = changed
     for name in path:
         inner = inner[name]
     del inner[last]
-    assert gone(today, changed) == [f"{' / '.join(place)}: has gone"]
-    assert gone(changed, today) in ([], [f"{' / '.join(place)}: is new, and must be given"])
+    assert gone(current_surface, changed) == [f"{' / '.join(place)}: was removed"]
+    assert gone(changed, current_surface) in ([], [f"{' / '.join(place)}: is new and required"])
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "told"),
+    ("old", "new", "expected"),
     [
         ({"type": ["int"], "le": 5}, {"type": ["int"], "le": 9}, []),
-        ({"type": ["int"], "le": 5}, {"type": ["int"], "le": 4}, ["le was 5, and is 4"]),
-        ({"type": ["int"]}, {"type": ["int"], "ge": 0}, ["ge was None, and is 0"]),
-        ({"type": ["int", "none"]}, {"type": ["int"]}, ["may not be ['none'] any more"]),
-        ({"type": ["int"]}, {"type": ["int"], "required": True}, ["must be given"]),
-        ({"type": ["int"], "default": 1}, {"type": ["int"]}, ["was 1 by default, and is None"]),
+        ({"type": ["int"], "le": 5}, {"type": ["int"], "le": 4}, ["le changed from 5 to 4"]),
+        ({"type": ["int"]}, {"type": ["int"], "ge": 0}, ["ge changed from None to 0"]),
+        ({"type": ["int", "none"]}, {"type": ["int"]}, ["no longer accepts ['none']"]),
+        ({"type": ["int"]}, {"type": ["int"], "required": True}, ["became required"]),
+        ({"type": ["int"], "default": 1}, {"type": ["int"]}, ["default changed from 1 to None"]),
         ({"type": ["int"], "required": True}, {"type": ["int"], "default": 1}, []),
         ({"type": ["choice"], "choices": ["a"]}, {"type": ["choice"], "choices": ["a", "b"]}, []),
         (
             {"type": ["choice"], "choices": ["a", "b"]},
             {"type": ["choice"], "choices": ["a"]},
-            ["may not be ['b'] any more"],
+            ["no longer accepts ['b']"],
         ),
     ],
 )
-def test_what_is_refused_or_means_something_else_is_told(old: Surface, new: Surface, told: list[str]) -> None:
+def test_narrowed_input_or_changed_default_is_detected(old: Surface, new: Surface, expected: list[str]) -> None:
     found = gone({"given": {"file": {"key": old}}}, {"given": {"file": {"key": new}}})
-    assert found == [f"given / file / key: {each}" for each in told]
+    assert found == [f"given / file / key: {each}" for each in expected]
 
 
-def test_a_public_name_is_the_same_thing_wherever_it_is_imported_from() -> None:
+def test_public_names_are_identical_under_all_import_paths() -> None:
     """A task that was written for an earlier release is a ``p2pfl_node.Task``, too."""
     assert {name for name in dir(p2pfl_node) if name in p2pfl_node.__all__} == set(p2pfl_node.__all__)
     for module, names in PYTHON.items():
@@ -177,21 +177,21 @@ def test_a_public_name_is_the_same_thing_wherever_it_is_imported_from() -> None:
         _ = p2pfl_node.Sight  # type: ignore[attr-defined]
 
 
-def test_the_documents_name_all_that_is_public() -> None:
+def test_api_page_lists_all_public_names() -> None:
     page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
     [row] = (line for line in page.splitlines() if line.startswith("| Python |"))
     assert set(re.findall(r"`(\w+)`", row)) == {"p2pfl_node", *p2pfl_node.__all__} - {"__version__"}
 
 
-def test_a_reader_is_told_of_another_kind_of_value_only() -> None:
+def test_response_may_gain_enum_value_but_not_type() -> None:
     def answer(*kinds: str) -> Surface:
         return {"answers": {"status": {"role": {"type": list(kinds)}}}}
 
     assert gone(answer('"leader"'), answer('"leader"', '"observer"')) == []
-    assert gone(answer("str"), answer("none", "str")) == ["answers / status / role: may be ['none'], too"]
+    assert gone(answer("str"), answer("none", "str")) == ["answers / status / role: may also be ['none']"]
 
 
-def test_a_call_may_get_new_parameters_that_can_be_left_out() -> None:
+def test_signature_may_only_gain_trailing_optional_parameters() -> None:
     def function(*parameters: str) -> Surface:
         return {"python": {"f": f"({', '.join(parameters)})"}}
 

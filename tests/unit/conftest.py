@@ -1,4 +1,4 @@
-"""What several packages' tests share."""
+"""Fixtures shared by the unit tests of several packages."""
 
 import itertools
 
@@ -10,5 +10,5 @@ from tests.virtual.threads import FixedKeyPool
 
 @pytest.fixture(scope="session")
 def keys() -> KeyPool:
-    """Keys that took nobody any time."""
+    """A pool of fixed keys, which avoids slow RSA key generation."""
     return FixedKeyPool(2, 2048, "rsa", taken=itertools.count())

@@ -1,4 +1,4 @@
-"""Every link within the documents leads somewhere, and no page is longer than people read."""
+"""The documentation has no dead links, and its pages stay within a word limit."""
 
 import os
 import re
@@ -25,17 +25,17 @@ LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTIL
 MENTION = re.compile(r"\bdocs/[\w/-]+\.(?:md|svg|png)\b")
 TEXT = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
 LOOKED_UP = {"configuration.md", "api.md", "results.md"}
-"""Pages that nobody reads from the beginning to the end."""
+"""Reference pages, which are exempt from the word limit."""
 MOST_WORDS = 1500
 
 
 def _prose(page: Path) -> str:
-    """Return a page without its blocks of code, whose comments look like titles."""
+    """Return a page without its code blocks, whose comments look like headings."""
     return CODE.sub("", page.read_text(encoding="utf-8"))
 
 
 def _anchors(page: Path) -> set[str]:
-    """Return the names that a page's titles have, as GitHub makes them."""
+    """Return the anchors that GitHub generates for a page's headings."""
     found: set[str] = set()
     seen: Counter[str] = Counter()
     for title in re.findall(r"^#+ (.*)$", _prose(page), re.MULTILINE):
@@ -51,7 +51,7 @@ def _named(path: Path) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=_named)
-def test_links(page: Path) -> None:
+def test_page_has_no_dead_links(page: Path) -> None:
     dead = []
     for link in LINK.findall(_prose(page)):
         if "://" in link:
@@ -63,8 +63,8 @@ def test_links(page: Path) -> None:
     assert dead == []
 
 
-def test_pages_that_other_files_name() -> None:
-    """Such as an error message that sends its reader to a page."""
+def test_pages_mentioned_in_other_files_exist() -> None:
+    """For example, a page that an error message refers to."""
     dead = {
         f"{_named(file)}: {page}"
         for file in FILES
@@ -76,5 +76,5 @@ def test_pages_that_other_files_name() -> None:
 
 
 @pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=_named)
-def test_length(page: Path) -> None:
+def test_page_is_within_word_limit(page: Path) -> None:
     assert page.name in LOOKED_UP or len(page.read_text(encoding="utf-8").split()) <= MOST_WORDS

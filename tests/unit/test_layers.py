@@ -1,7 +1,6 @@
-"""Imports point inwards: words, pure cores, what exchanges decide, shells, node, clusters on one machine, what shows
-and measures them, the command line, and what users import.
+"""Layering rules: imports point only to lower layers, and the sans-I/O cores stay free of I/O.
 
-Read by ast, so imports inside functions count too.
+``LAYER`` defines the order. The source is parsed with ``ast``, so imports inside functions count too.
 """
 
 import ast
@@ -57,7 +56,7 @@ LAYER = {
     "cli": CLI,
     "__main__": START,
 }
-"""The most precise name counts. ``node.core`` joins the cores and is as pure as they are (``PURE``)."""
+"""The most specific name applies. ``node.core`` combines the cores and is sans-I/O like them (``PURE``)."""
 
 PURE = {name for name, layer in LAYER.items() if layer in (CORE, EXCHANGE)} | {"node.core"}
 IMPURE_MODULES = {
@@ -65,36 +64,36 @@ IMPURE_MODULES = {
     *("tempfile", "shutil", "logging", "secrets", "random", "torch", "aiohttp", "cryptography"),
 }
 MAY = {
-    # They are handed their source of randomness, and name its type: random.Random. Its functions stay forbidden.
+    # These receive their generator and import random.Random as its type. Module-level functions stay forbidden.
     ("raft", "random"),
     ("exchange.sealed.anonymous_routing", "random"),
 }
 
 NEIGHBOURS = {
-    # Whole files, durable and atomic: the one way to write, so that no shell invents a second one (invariant 9).
+    # Durable, atomic file writes have one implementation, so that no adapter adds a second one (invariant 9).
     ("trainer", "storage.files"),
     ("trainer", "storage.checksummed"),
     ("pki", "storage.files"),
-    # Secrets are read by one function, which refuses a file that others may read too.
+    # Secrets are read by one function, which rejects a file that other users can read.
     ("consensus", "storage.secret_files"),
     ("pki", "storage.secret_files"),
-    # The driver of consensus is the shell that keeps its promise "durable, then send": it owns log and socket.
+    # The consensus driver must persist before it sends, so it owns both the log and the socket.
     ("consensus", "storage.wal"),
     ("evidence", "storage"),
     # Both APIs are HTTP on Unix sockets.
     ("operator", "http"),
     ("site", "http"),
-    # A model goes from the disk to the trainer, and an update from the trainer to the disk, without a stop on its way.
+    # Models and updates are streamed directly between the disk and the trainer.
     ("site", "storage"),
-    # The trainer has no other way to the node, and systemd watches it as it watches the node.
+    # The site API is the trainer's only access to the node, and systemd supervises the trainer too.
     ("trainer", "site"),
     ("trainer", "systemd"),
 }
-"""Shells that may know another shell, and why. All else goes through node."""
+"""Allowed imports between adapters, with reasons. Everything else goes through ``node``."""
 
 FORBIDDEN_MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib"}
 MAY_PICKLE = {("local.simulation", "joblib")}
-"""Between a process and those that it starts: through pipes, and nothing that came from the network or the disk."""
+"""Only over pipes to its own child processes, and never for data from the network or the disk."""
 FORBIDDEN_CALLS = {"eval", "exec", "torch.load", "numpy.load", "np.load", "__import__"}
 
 
@@ -123,10 +122,10 @@ def _imports(tree: ast.Module) -> list[str]:
 
 
 def _part(module: str) -> str:
-    """Return the part of the product that a module belongs to, by the most precise name in LAYER."""
+    """Return the component that a module belongs to: the most specific matching name in ``LAYER``."""
     names = module.split(".")
     found = next((".".join(names[:size]) for size in (3, 2, 1) if ".".join(names[:size]) in LAYER), None)
-    assert found is not None, f"{module} belongs to no layer: name its part in LAYER"
+    assert found is not None, f"{module} belongs to no layer: add it to LAYER"
     return found
 
 
@@ -138,7 +137,7 @@ def _own_imports() -> Iterator[tuple[str, str]]:
                 yield module, name.removeprefix("appliance.")
 
 
-def test_imports_point_inwards_or_stay_at_home() -> None:
+def test_imports_point_to_lower_layer_or_same_package() -> None:
     wrong = []
     for module, name in _own_imports():
         part, other = _part(module), _part(name)
@@ -149,8 +148,8 @@ def test_imports_point_inwards_or_stay_at_home() -> None:
     assert wrong == []
 
 
-def test_nothing_at_home_makes_a_core_impure() -> None:
-    """What shares a folder with shells must not import them: envelopes' format, and the node's core."""
+def test_sans_io_modules_import_only_sans_io_modules() -> None:
+    """A sans-I/O module must not import adapters from its own package, as in ``crypto.envelope`` and ``node``."""
     own = set(_own_imports())
     wrong = [
         f"{module} imports {name}"
@@ -160,8 +159,8 @@ def test_nothing_at_home_makes_a_core_impure() -> None:
     assert wrong == []
 
 
-def test_only_the_nodes_core_and_the_validator_know_more_than_one_core() -> None:
-    """Exchanges are parts of a round that can take each other's place: what they have in common is in ``rounds``."""
+def test_only_node_core_and_validation_import_several_cores() -> None:
+    """Exchanges are interchangeable parts of a round; their shared code is in ``rounds``."""
     wrong = [
         f"{module} imports {name}"
         for module, name in _own_imports()
@@ -172,12 +171,12 @@ def test_only_the_nodes_core_and_the_validator_know_more_than_one_core() -> None
 
 
 def _core(name: str) -> str:
-    """Return the core that a module or a name belongs to; nothing if it belongs to none."""
+    """Return the core that a module or name belongs to, or an empty string."""
     return name.split(".", maxsplit=1)[0] if _part(name) in PURE else ""
 
 
-def test_what_only_the_sealed_exchange_needs_is_known_to_nobody_else() -> None:
-    """Stems, tokens, windows and receipts: the other exchange has none, and rounds don't depend on them."""
+def test_sealed_exchange_is_imported_only_by_wiring_modules() -> None:
+    """Secure aggregation and ``rounds`` do not use anonymous routes, tokens, delivery windows or receipts."""
     allowed = {
         "exchange.factory",
         "exchange.aggregator_jobs",
@@ -193,7 +192,7 @@ def test_what_only_the_sealed_exchange_needs_is_known_to_nobody_else() -> None:
     assert wrong == []
 
 
-def test_cores_do_no_io_and_know_no_clock_thread_or_chance() -> None:
+def test_cores_use_no_io_clock_threads_or_global_randomness() -> None:
     wrong = []
     for module, tree in _modules():
         if not module or _part(module) not in PURE:
@@ -202,7 +201,7 @@ def test_cores_do_no_io_and_know_no_clock_thread_or_chance() -> None:
             top = name.split(".")[0]
             if top in IMPURE_MODULES and (_part(module), top) not in MAY:
                 wrong.append(f"{module} imports {name}")
-        # A generator that is handed in is called as self._random.uniform: a module's function as random.uniform.
+        # An injected generator is called as self._random.uniform, a module-level function as random.uniform.
         wrong += [
             f"{module} calls {call}" for call in _calls(tree) if call.startswith("random.") and call != "random.Random"
         ]
@@ -217,8 +216,8 @@ def _calls(tree: ast.Module) -> Iterator[str]:
             yield ast.unparse(node.func)
 
 
-def test_words_import_only_words_and_no_shell_of_the_system() -> None:
-    # common.clock holds the two clocks of the product beside their protocols; settings name files as paths.
+def test_common_and_protocol_import_no_io_modules() -> None:
+    # common.clock implements the two real clocks next to their protocols; settings refer to files as paths.
     may = {("common.clock", "time"), ("common.clock", "datetime"), ("common.settings", "pathlib")}
     for module, tree in _modules():
         if module and _part(module) in {"common", "protocol"}:
@@ -227,7 +226,7 @@ def test_words_import_only_words_and_no_shell_of_the_system() -> None:
 
 
 def test_nothing_is_unpickled_or_evaluated() -> None:
-    """Invariant 8, for the product; the archives of data sets included."""
+    """Invariant 8, which also covers dataset archives."""
     wrong = []
     for module, tree in _modules():
         found = {name.split(".")[0] for name in _imports(tree)} & FORBIDDEN_MODULES
@@ -236,7 +235,7 @@ def test_nothing_is_unpickled_or_evaluated() -> None:
     assert wrong == []
 
 
-def test_torch_lives_in_the_trainer_alone() -> None:
+def test_only_trainer_imports_torch() -> None:
     users = {
         module.split(".")[0]
         for module, tree in _modules()
@@ -245,8 +244,8 @@ def test_torch_lives_in_the_trainer_alone() -> None:
     assert users == {"trainer"}
 
 
-def test_what_users_import_only_passes_on_what_the_product_has() -> None:
-    """So a task is of the same class by both names, and the product needs no second package."""
+def test_public_package_only_reexports() -> None:
+    """A task therefore has the same class under both import paths, and ``appliance`` needs no second package."""
     assert not [name for _, tree in _modules() for name in _imports(tree) if name.startswith(PUBLIC.name)]
     trees = [ast.parse(file.read_text()) for file in PUBLIC.glob("*.py")]
     assert not [node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
@@ -256,8 +255,8 @@ def test_what_users_import_only_passes_on_what_the_product_has() -> None:
     ("names", "needed"),
     [("p.Site, p.Work, p.NodeGoneError, p.RoundOverError", {"numpy"}), ("p.Node", {"numpy", "msgspec"})],
 )
-def test_a_program_that_talks_to_its_node_does_not_import_torch(names: str, needed: set[str]) -> None:
-    """Nor the daemon's libraries: it may run where only the client is installed."""
+def test_client_api_imports_neither_torch_nor_daemon_dependencies(names: str, needed: set[str]) -> None:
+    """Nor the daemon's dependencies: the program may run where only the client package is installed."""
     script = f"import sys, p2pfl_node as p; {names}; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded = set(ran.stdout.split())
@@ -269,17 +268,18 @@ def test_a_program_that_talks_to_its_node_does_not_import_torch(names: str, need
     assert ours <= set(client["py-modules"])
 
 
-def test_import_paths_of_release_0_2_give_the_same_classes():
+def test_import_paths_of_release_0_2_give_the_same_classes() -> None:
     script = (
         "from appliance.steering.node import Node; from appliance.words.errors import OperatorError;"
         "import appliance.words.errors, p2pfl_node as p;"
-        "assert (Node, OperatorError, appliance.words.errors.NodeGoneError) == (p.Node, p.OperatorError, p.NodeGoneError)"
+        "assert (Node, OperatorError) == (p.Node, p.OperatorError);"
+        "assert appliance.words.errors.NodeGoneError is p.NodeGoneError"
     )
     subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)
 
 
-def test_every_exception_is_used() -> None:
-    """A permission that nothing needs is one that nobody would miss when it is abused."""
+def test_every_layering_exemption_is_used() -> None:
+    """An unused exemption could be abused without anyone noticing."""
     own = set(_own_imports())
     for part, name in NEIGHBOURS:
         assert any(_part(module) == part and imported.startswith(name) for module, imported in own), (part, name)

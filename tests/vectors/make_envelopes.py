@@ -1,7 +1,7 @@
-"""Make envelopes.json anew, after a change of the format that is meant (python -m tests.vectors.make_envelopes).
+"""Regenerates envelopes.json after an intended format change (python -m tests.vectors.make_envelopes).
 
-Fixed are the keys, the reply secret, the RSA secret and the salt. The wrapped keys are random (OAEP and ML-KEM are),
-and then fixed by being written down. Recipient: recipient.pem, and the ML-KEM key of the seed 00 01 .. 3f.
+The keys, the reply secret, the RSA secret and the salt are fixed. The wrapped keys are random (OAEP and ML-KEM are
+randomized), so each run gives different bytes. Recipient: recipient.pem, and the ML-KEM key of the seed 00 01 .. 3f.
 """
 
 import json
@@ -23,6 +23,7 @@ PAYLOAD = b"p2pfl-node test vector"
 KEM_SEED = bytes(range(64))
 REPLY_SECRET = bytes(range(200, 232))
 
+# The reasons keep the wording in envelopes.json; test_vectors.py maps them to the current error texts.
 UNTRUE = "envelope: its content is not authentic"
 SHORT = "envelope: cut short in its header"
 
@@ -30,7 +31,7 @@ Case = tuple[str, str, bytes]
 
 
 def recipient(*, hybrid: bool, secret: bytes = b"") -> PrivateKey:
-    """Return the vectors' recipient of a suite; a reply key, if it has a secret."""
+    """Return the recipient's private key for a suite. With a secret, it is a reply key."""
     loaded = load_pem_private_key((FOLDER / "recipient.pem").read_bytes(), None)
     assert isinstance(loaded, RSAPrivateKey)
     return PrivateKey(loaded, MLKEM768PrivateKey.from_seed_bytes(KEM_SEED) if hybrid else None, secret)
@@ -54,7 +55,7 @@ def _proposed(payload: bytes, salt: bytes = SALT) -> bytes:
 
 
 def _broken(good: bytes, head: int, *, hybrid: bool) -> list[Case]:
-    """Return an envelope to a key, broken in each of its fields."""
+    """Return variants of an envelope, each truncated or corrupted in one field."""
     last = good[head:]
     cases = [
         ("no bytes", SHORT, b""),
@@ -116,7 +117,7 @@ def _suite(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]
 
 
 def _answers(*, hybrid: bool) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
-    """Return envelopes to a reply key: for the holder of its secret, and for nobody else."""
+    """Return envelopes sealed to a reply key: one valid, and several with a missing or wrong reply secret."""
     private = recipient(hybrid=hybrid, secret=REPLY_SECRET)
     suite = "rsa+mlkem768" if hybrid else "rsa"
     key = f"{suite}, reply"

@@ -1,4 +1,4 @@
-"""Make messages.json anew, after a change of the protocol that is meant (python -m tests.vectors.make_messages)."""
+"""Regenerates messages.json after an intended protocol change (python -m tests.vectors.make_messages)."""
 
 import json
 from pathlib import Path
@@ -195,7 +195,7 @@ MESSAGES: dict[str, list[Message]] = {
 
 
 def name_of(message: Message) -> str:
-    """Return a message's type, and that of what it asks for."""
+    """Return a message's wire tag, followed by that of the request it carries, if any."""
     inner = message.request if isinstance(message, ForwardedRequest) else getattr(message, "change", None)
     return wire_tag(type(message)) + ("" if inner is None else f" {wire_tag(type(inner))}")
 

@@ -1,4 +1,4 @@
-"""The README's picture: whole in itself, small, and its last frame tells the story without motion."""
+"""The README's failover animation is small and self-contained, and its last frame works as a still image."""
 
 import re
 from xml.etree import ElementTree
@@ -30,12 +30,12 @@ def svg() -> str:
     return render_svg(RECORDING)
 
 
-def test_it_needs_nothing_else(svg: str) -> None:
+def test_svg_is_small_and_self_contained(svg: str) -> None:
     assert len(svg.encode()) < MOST_BYTES
     assert re.findall(r"https?://[^\"]+|url\(|@import|<script|<image|href", svg) == ["http://www.w3.org/2000/svg"]
 
 
-def test_without_motion_it_shows_how_the_story_ends(svg: str) -> None:
+def test_svg_shows_final_frame_without_animation(svg: str) -> None:
     hidden = set(re.findall(r"\.(\w+) \{ opacity: 0 \}", svg))
     texts = [
         "".join(text.itertext())
@@ -49,7 +49,7 @@ def test_without_motion_it_shows_how_the_story_ends(svg: str) -> None:
     assert sorted(text for text in texts if re.fullmatch(r"node\d", text)) == RECORDING.nodes
 
 
-def test_each_moment_has_its_place_and_none_goes_back(svg: str) -> None:
+def test_keyframes_are_ordered_and_within_range(svg: str) -> None:
     frames = re.findall(r"@keyframes at\d+ \{ (.*?) \} \}", svg)
     assert len(frames) > 20
     for frame in frames:

@@ -12,33 +12,33 @@ from bench.power_law import fit_exponent
 
 
 def models(*seconds: float, accuracies: tuple[float, ...] = ()) -> tuple[ModelRecord, ...]:
-    """Return models at these times; judged as good as said, else not at all."""
+    """Return models committed at these times. Those beyond ``accuracies`` are not evaluated."""
     judged = [*accuracies, *[None] * (len(seconds) - len(accuracies))]
     return tuple(ModelRecord(round_, at, judged[round_]) for round_, at in enumerate(seconds))
 
 
 def run(*seconds: float, accuracies: tuple[float, ...] = (), pss: float = 100.0, sent: float = 2e6) -> RunResult:
-    """Return a run."""
+    """Return a run with models at these times."""
     return RunResult(models(*seconds, accuracies=accuracies), 5.0, MemoryUsage(pss, 2 * pss), sent, (1.0, 2.0))
 
 
-def test_a_round_is_from_one_model_to_the_next() -> None:
+def test_round_duration_is_time_between_models() -> None:
     assert round_durations(models(10.0, 13.0, 14.5)) == [3.0, 1.5]
 
 
-def test_seconds_to_an_accuracy_count_from_the_first_model_to_the_first_that_reaches_it() -> None:
+def test_time_to_accuracy_counts_from_initial_model() -> None:
     run_ = models(100.0, 102.0, 105.0, 109.0, accuracies=(0.1, 0.95, 0.9604, 0.96))
     assert time_to_accuracy(run_, 0.9604) == 5.0
     assert time_to_accuracy(run_, 0.97) is None
-    assert time_to_accuracy(models(0.0, 1.0), 0.5) is None, "a model that nobody judged reaches nothing"
+    assert time_to_accuracy(models(0.0, 1.0), 0.5) is None, "an unevaluated model reaches no target"
 
 
-def test_the_first_round_of_each_run_warms_up_and_all_others_have_one_median() -> None:
+def test_summary_skips_warm_up_round_and_takes_median_of_rest() -> None:
     found = summarize([run(0.0, 50.0, 52.0, 55.0), run(0.0, 60.0, 61.0, 68.0)])
     assert (found.round_s, found.fastest_s, found.rounds) == (2.5, 1.0, 4)
 
 
-def test_figures_over_runs_are_medians_and_a_goal_that_one_run_misses_has_none() -> None:
+def test_summary_takes_medians_and_omits_target_that_a_run_misses() -> None:
     fast = run(0.0, 1.0, 2.0, accuracies=(0.1, 0.961, 0.98), pss=100.0, sent=2e6)
     slow = run(0.0, 1.0, 4.0, accuracies=(0.1, 0.9, 0.965), pss=300.0, sent=4e6)
     found = summarize([fast, slow])
@@ -47,7 +47,7 @@ def test_figures_over_runs_are_medians_and_a_goal_that_one_run_misses_has_none()
     assert found.accuracy == pytest.approx(0.9725)
 
 
-def test_the_table_divides_by_the_floor_and_says_what_failed() -> None:
+def test_table_shows_ratio_to_baseline_and_failures() -> None:
     entries = {
         "floor": FrameworkResults("bare", [run(0.0, 9.0, 11.0, accuracies=(0.1, 0.2, 0.97), sent=0.0)]),
         "a": FrameworkResults("A", [run(0.0, 9.0, 14.0)], [Recovery("the leader", 1.25, 1.3, "")]),
@@ -62,7 +62,7 @@ def test_the_table_divides_by_the_floor_and_says_what_failed() -> None:
     assert second.startswith("| B | failed | – |")
 
 
-def test_without_the_floor_nothing_is_divided() -> None:
+def test_table_omits_ratio_without_baseline() -> None:
     assert "| A | 5.00 | – |" in format_table({"a": FrameworkResults("A", [run(0.0, 9.0, 14.0)])}, "floor")
 
 
@@ -75,13 +75,13 @@ def test_without_the_floor_nothing_is_divided() -> None:
         (5, "the server started again", "the server started again: goes on with round 5"),
     ],
 )
-def test_a_kill_without_recovery_is_told_to_its_end(then: int | None, revived: str, end: str) -> None:
+def test_failed_recovery_describes_outcome_after_restart(then: int | None, revived: str, end: str) -> None:
     told = describe_recovery(Recovery("the server", None, 60.2, "5 of 5 clients run", revived, then))
     assert told.startswith("no model within 60 s after the server was killed")
     assert told.endswith(end)
 
 
-def test_the_exponent_of_a_power_law_is_found() -> None:
+def test_fit_exponent_recovers_power_law() -> None:
     sizes = [5.0, 10.0, 20.0, 40.0]
     assert fit_exponent(sizes, [3.0 * size**1.5 for size in sizes]) == pytest.approx(1.5)
     assert fit_exponent(sizes, [7.0] * 4) == pytest.approx(0.0)
@@ -89,7 +89,7 @@ def test_the_exponent_of_a_power_law_is_found() -> None:
         fit_exponent([5.0, 5.0], [1.0, 2.0])
 
 
-def test_the_scaling_table_has_the_growth_under_each_exchange_that_has_two_sizes() -> None:
+def test_scaling_table_has_growth_row_for_exchanges_with_two_sizes() -> None:
     costs = [
         scaling.RoundCost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0),
         scaling.RoundCost(10, "direct", 2.0, 0.5, 16.0, 300.0, 1, 2.0),

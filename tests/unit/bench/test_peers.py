@@ -1,4 +1,4 @@
-"""How good our own models are is known a round later than the models."""
+"""The p2pfl-node adapter of the framework comparison: a model's accuracy arrives one round after the model."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -15,7 +15,7 @@ from tests.unit.operator.entries import entry
 
 
 class Node:
-    """Makes another model each time its lineage was read; the newest one is not judged."""
+    """Commits another model whenever its lineage is read. The newest model is not evaluated."""
 
     name, is_running = "node0", True
 
@@ -23,7 +23,7 @@ class Node:
         self.newest = 2
 
     def status(self) -> SimpleNamespace:
-        """Return what the benchmark looks at."""
+        """Return the status fields that the benchmark reads."""
         return SimpleNamespace(
             model=SimpleNamespace(version=self.newest), judged=SimpleNamespace(version=self.newest - 1)
         )
@@ -36,22 +36,22 @@ class Node:
 
 
 @pytest.fixture
-def team() -> P2pflNodeRun:
+def p2pfl_run() -> P2pflNodeRun:
     return P2pflNodeRun(cast("LocalCluster", SimpleNamespace(nodes=[Node()])))
 
 
-def test_the_last_model_of_a_run_has_an_accuracy(team: P2pflNodeRun) -> None:
-    assert [model.accuracy for model in team.models()] == [0.9, 0.91, None]
-    models = wait_until_evaluated(team, 2, timeout_s=5.0)
+def test_wait_until_evaluated_gives_last_model_an_accuracy(p2pfl_run: P2pflNodeRun) -> None:
+    assert [model.accuracy for model in p2pfl_run.models()] == [0.9, 0.91, None]
+    models = wait_until_evaluated(p2pfl_run, 2, timeout_s=5.0)
     assert [model.accuracy for model in models[:3]] == [0.9, 0.91, 0.92]
 
 
-def test_a_model_keeps_its_time_when_it_is_judged(team: P2pflNodeRun) -> None:
-    before = [model.at for model in team.models()]
-    assert [model.at for model in team.models()][:3] == before
+def test_model_timestamp_does_not_change_after_evaluation(p2pfl_run: P2pflNodeRun) -> None:
+    before = [model.at for model in p2pfl_run.models()]
+    assert [model.at for model in p2pfl_run.models()][:3] == before
 
 
-def test_figures_of_our_runs_have_an_accuracy_and_the_seconds_to_it(team: P2pflNodeRun) -> None:
+def test_summary_of_p2pfl_run_has_final_accuracy(p2pfl_run: P2pflNodeRun) -> None:
     other = run(0.0, 1.0)
-    ours = RunResult(tuple(wait_until_evaluated(team, 2, timeout_s=5.0)[:3]), 5.0, other.memory, 1.0, other.load)
+    ours = RunResult(tuple(wait_until_evaluated(p2pfl_run, 2, timeout_s=5.0)[:3]), 5.0, other.memory, 1.0, other.load)
     assert summarize([ours]).accuracy == pytest.approx(0.92)

@@ -1,4 +1,4 @@
-"""The figures in the documents are those that were measured."""
+"""Benchmark results: extraction, storage, and agreement of the documentation with the measurements."""
 
 import dataclasses
 import json
@@ -24,12 +24,12 @@ from tests.unit.local.experiment.test_table_one import GOOD
 
 
 @pytest.mark.parametrize("page", pages.find_pages(), ids=lambda page: page.name)
-def test_pages_give_the_figures_that_were_measured(page: Path) -> None:
+def test_docs_match_stored_measurements(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert text == pages.render(text, store.load()), "type: python -m bench.results --write"
+    assert text == pages.render(text, store.load()), "run: python -m bench.results --write"
 
 
-def test_all_that_is_measured_is_in_a_page() -> None:
+def test_every_benchmark_is_measured_and_every_block_is_in_docs() -> None:
     assert store.load().keys() == BENCHMARKS.keys()
     places = {
         place[2]
@@ -39,7 +39,7 @@ def test_all_that_is_measured_is_in_a_page() -> None:
     assert places == {"machine", *BLOCKS}
 
 
-def test_a_table_has_medians_and_their_spread_and_no_row_without_a_figure() -> None:
+def test_render_shows_median_and_range_and_drops_rows_without_values() -> None:
     measured = {
         "a": Measurement("measure a", "a laptop", {"x": [3.0, 1.0, 2.0], "y": []}),
         "b": Measurement("measure b", "a laptop", {}),
@@ -53,21 +53,21 @@ def test_a_table_has_medians_and_their_spread_and_no_row_without_a_figure() -> N
     assert c == "<!-- measured: c -->\n4\n\n`measure c`, on a server\n"
 
 
-def test_what_is_kept_can_be_read_again(tmp_path: Path) -> None:
+def test_measurements_round_trip_through_store(tmp_path: Path) -> None:
     measured = {"a": Measurement("measure a", "a laptop", {"x": [3.0, 1.0], "y": []})}
     store.save(measured, tmp_path / "results.json")
     assert store.load(tmp_path / "results.json") == measured
     assert '"x": [3.0, 1.0]' in (tmp_path / "results.json").read_text()
 
 
-def test_an_answer_is_a_file_or_in_a_folder_or_printed(tmp_path: Path) -> None:
+def test_output_is_read_from_file_directory_or_stdout(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("1")
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder" / "table1.json").write_text("2")
     assert [read_output(tmp_path / name, b"3") for name in ("file", "folder", "nothing")] == [1, 2, 3]
 
 
-def test_a_command_runs_with_its_data() -> None:
+def test_build_command_substitutes_data_and_output_paths() -> None:
     words = build_command(BENCHMARKS["table1"].command, Path("/data"), Path("/out"))
     assert words[-6:] == ["--data", "mnist:/data", "--seeds", "3", "--out", "/out"]
 
@@ -76,19 +76,19 @@ def _written(result: Result) -> Any:
     return json.loads(report.to_json(result, {}, datetime.now(UTC)))
 
 
-def test_the_papers_table_has_a_figure_for_each_seed() -> None:
+def test_table1_extraction_has_one_value_per_seed() -> None:
     found = BENCHMARKS["table1"].extract(_written(table_one.build_result(GOOD, table_one.MNIST, is_mnist=True)))
     assert found["aggregated"] == pytest.approx([96.4, 96.2])
     assert found["participants"] == pytest.approx([94.4, 94.4])
 
 
-def test_kills_have_a_median_and_a_worst_one() -> None:
+def test_failover_extraction_has_median_and_worst_case() -> None:
     found = BENCHMARKS["failover"].extract(_written(failover.build_result(KILLS, [], data="mnist", seed=0)))
     assert found["leader_s"] == pytest.approx([0.95])
     assert found["worst model_s"] == [3.25]
 
 
-def test_sizes_are_told_apart() -> None:
+def test_scaling_results_are_keyed_by_cluster_size() -> None:
     cost = scaling.RoundCost(5, "direct", 1.0, 0.5, 4.0, 300.0, 1, 2.0)
     assert BENCHMARKS["scaling"].extract([dataclasses.asdict(cost)]) == {
         "5 round_s": [1.0],
@@ -100,7 +100,7 @@ def test_sizes_are_told_apart() -> None:
     assert found == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
 
 
-def test_a_contender_that_made_no_model_after_a_kill_has_no_seconds() -> None:
+def test_framework_without_recovery_has_no_recovery_time() -> None:
     runs = [run(0.0, 1.0, 3.0)]
     entries = {
         "ours": FrameworkResults("Ours", runs, [Recovery("the leader", 1.5, 1.6, "")]),
@@ -112,5 +112,5 @@ def test_a_contender_that_made_no_model_after_a_kill_has_no_seconds() -> None:
     assert (found["ours round_s"], found["broken round_s"]) == ([2.0], [])
 
 
-def test_one_measurement_has_no_spread() -> None:
+def test_single_value_is_formatted_without_range() -> None:
     assert f"{Values([0.5]):.2f} {Values([0.4, 0.5]):.2f} {Values():.2f}" == "0.50 0.45 (0.40 to 0.50) –"

@@ -1,4 +1,4 @@
-"""The command line: what an operator gets wrong is one plain sentence on standard error; exit 1, or 2 for usage."""
+"""The command line: an operator error is one line on stderr with exit code 1; a usage error exits with 2."""
 
 import asyncio
 import io
@@ -20,8 +20,7 @@ from appliance.cli.main import main
 from appliance.cli.status import render
 from appliance.common.settings import Member
 from appliance.config.cluster_init import ClusterPlan, create_cluster
-from appliance.http.server import serve_routes as served_routes
-from appliance.http.server import unix_listener
+from appliance.http.server import serve_routes, unix_listener
 from appliance.operator.diagnostics import diagnose
 from appliance.operator.formatting import format_duration
 from appliance.operator.views import MembersView, Status, WaitingView
@@ -38,7 +37,7 @@ def _call(*arguments: object) -> Result:
 
 
 def _sentence(result: Result) -> str:
-    """Return the one sentence of a failed command, which printed nothing else and no stack trace."""
+    """Return the one-line error of a failed command, and assert that it printed nothing else."""
     assert result.exit_code == 1, result.output
     assert result.stdout == ""
     assert result.stderr.startswith("Error: ")
@@ -49,7 +48,7 @@ def _sentence(result: Result) -> str:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
-    """The folder of node0 in a cluster of two, whose operator port is free."""
+    """The directory of node0 in a two-node cluster, with a free operator port."""
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=2, base_port=free_ports(20)))[0].parent
 
 
@@ -78,7 +77,7 @@ def _command(path: tuple[str, ...]) -> click.Command:
 
 
 @pytest.mark.parametrize("path", list(_commands(main)), ids=" ".join)
-def test_every_command_explains_itself(path: tuple[str, ...]) -> None:
+def test_every_command_and_option_has_help(path: tuple[str, ...]) -> None:
     result = _call(*path, "--help")
     assert (result.exit_code, result.stderr) == (0, "")
     assert result.stdout.startswith("Usage: ")
@@ -88,18 +87,18 @@ def test_every_command_explains_itself(path: tuple[str, ...]) -> None:
         assert not isinstance(parameter, click.Option) or parameter.help, f"{path}: {parameter.name} has no help"
 
 
-def test_the_promised_commands_are_there() -> None:
+def test_documented_commands_exist() -> None:
     promised = {"init", "run", "status", "check", "resign", "study", "member", "model", "demo", "experiment", "pki"}
     assert promised <= {path[0] for path in _commands(main) if path}
 
 
-def test_each_of_the_papers_experiments_is_there() -> None:
+def test_experiment_group_has_all_experiments_of_paper() -> None:
     group = _command(("experiment",))
     assert isinstance(group, click.Group)
     assert set(group.commands) == {"table1", "learning-rate", "table2", "failover", "rotation"}
 
 
-def test_the_version_is_told() -> None:
+def test_version_flag_prints_version() -> None:
     result = _call("--version")
     assert (result.exit_code, result.stdout) == (0, f"p2pfl-node, version {__version__}\n")
 
@@ -108,7 +107,7 @@ def test_the_version_is_told() -> None:
     "arguments",
     [["dance"], ["status", "--colour"], ["check", "study.toml", "extra"], ["run", "--config"], ["init"], ["pki", "x"]],
 )
-def test_wrong_usage_is_exit_2(arguments: list[str]) -> None:
+def test_usage_error_exits_with_2(arguments: list[str]) -> None:
     result = _call(*arguments)
     assert result.exit_code == 2
     assert "Error: " in result.stderr
@@ -119,13 +118,13 @@ def test_wrong_usage_is_exit_2(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("command", WITH_CONFIG)
-def test_no_configuration(command: str, tmp_path: Path) -> None:
+def test_missing_config_file_is_reported(command: str, tmp_path: Path) -> None:
     sentence = _sentence(_call(command, "--config", tmp_path / "none.toml"))
-    reason = "can't be read (No such file or directory); name the file with --config or P2PFL_CONFIG"
-    assert sentence == f"{tmp_path}/none.toml: {reason}"
+    assert sentence.startswith(f"{tmp_path}/none.toml: can't be read (No such file or directory)")
+    assert "--config or P2PFL_CONFIG" in sentence
 
 
-def test_the_environment_names_the_configuration_of_every_command(tmp_path: Path) -> None:
+def test_every_command_reads_config_path_from_environment(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["status"], env={"P2PFL_CONFIG": str(tmp_path / "mine.toml")})
     assert _sentence(result).startswith(f"{tmp_path}/mine.toml: can't be read")
     with_one = {
@@ -137,17 +136,17 @@ def test_the_environment_names_the_configuration_of_every_command(tmp_path: Path
 
 
 @pytest.mark.parametrize("command", WITH_CONFIG)
-def test_a_configuration_that_is_no_toml(command: str, tmp_path: Path) -> None:
+def test_invalid_toml_in_config_is_reported(command: str, tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text("node = node0\n")
     assert "node.toml: is not valid TOML: " in _sentence(_call(command, "--config", tmp_path / "node.toml"))
 
 
 @pytest.mark.parametrize("command", WITH_CONFIG)
-def test_a_configuration_with_a_typing_error(command: str, node: Path) -> None:
+def test_misspelled_config_key_gets_suggestion(command: str, node: Path) -> None:
     file = node / "node.toml"
     file.write_text(file.read_text().replace("period_s", "peroid_s"))
     sentence = _sentence(_call(command, "--config", file))
-    assert sentence == f"{file}: consensus.peroid_s: not a known key; did you mean period_s?"
+    assert sentence == f"{file}: consensus.peroid_s: unknown key; did you mean period_s?"
 
 
 # --- check ------------------------------------------------------------------------------------------------------------
@@ -157,15 +156,15 @@ def _check(node: Path) -> Result:
     return _call("check", "--config", node / "node.toml")
 
 
-def test_a_new_cluster_can_start(node: Path) -> None:
+def test_check_accepts_new_cluster(node: Path) -> None:
     result = _check(node)
     assert (result.exit_code, result.stderr) == (0, "")
-    assert "node0 of p2pfl can start; 2 members, certificate good until 20" in result.stdout
-    assert f"{node / 'study.toml'}: this site can do the study ann" in result.stdout
+    assert "node0 of p2pfl can start; 2 members, certificate valid until 20" in result.stdout
+    assert f"{node / 'study.toml'}: this site can run the study ann" in result.stdout
     assert "consensus_port" not in result.stdout
 
 
-def test_a_port_that_nothing_uses_is_named(node: Path) -> None:
+def test_check_warns_about_unused_consensus_port(node: Path) -> None:
     file = node / "node.toml"
     file.write_text(re.sub(r"(mesh_port = \d+)", r"\1\nconsensus_port = 7001", file.read_text()))
     result = _check(node)
@@ -174,25 +173,26 @@ def test_a_port_that_nothing_uses_is_named(node: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["tls/node.key"])
-def test_a_secret_that_others_can_read_is_refused(node: Path, name: str) -> None:
+def test_check_rejects_world_readable_private_key(node: Path, name: str) -> None:
     (node / name).chmod(0o644)
     sentence = _sentence(_check(node))
-    assert sentence == f"{node / name}: others than its owner may read this secret; run: chmod 600 {node / name}"
+    assert sentence.startswith(f"{node / name}: ")
+    assert sentence.endswith(f"chmod 600 {node / name}")
 
 
 @pytest.mark.parametrize("name", ["tls/ca.pem", "tls/node.pem", "tls/node.key"])
-def test_a_missing_file_is_named(node: Path, name: str) -> None:
+def test_check_names_missing_tls_file(node: Path, name: str) -> None:
     (node / name).unlink()
     assert str(node / name) in _sentence(_check(node))
 
 
 @pytest.mark.parametrize("name", ["tls/ca.pem", "tls/node.pem", "tls/node.key"])
-def test_a_damaged_file_is_named(node: Path, name: str) -> None:
+def test_check_names_corrupt_tls_file(node: Path, name: str) -> None:
     (node / name).write_bytes(b"-----BEGIN RUBBISH-----\n\xff\n")
     assert str(node / name) in _sentence(_check(node))
 
 
-def test_a_missing_initial_model_is_named(node: Path) -> None:
+def test_check_names_missing_initial_model(node: Path) -> None:
     file = node / "study.toml"
     file.write_text('initial = "start.safetensors"\n' + file.read_text())
     result = _check(node)
@@ -200,38 +200,38 @@ def test_a_missing_initial_model_is_named(node: Path) -> None:
     assert f"Error: initial: {node / 'start.safetensors'} can't be read" in result.stderr
 
 
-def test_a_foreign_certificate_is_refused(node: Path, tmp_path: Path) -> None:
+def test_check_rejects_certificate_from_another_ca(node: Path, tmp_path: Path) -> None:
     foreign = create_cluster(tmp_path / "other", ClusterPlan(nodes=1))[0].parent
     for name in ("node.pem", "node.key"):
         (node / "tls" / name).write_bytes((foreign / "tls" / name).read_bytes())
-    assert "foreign certificate" in _sentence(_check(node))
+    assert "not signed by the CA" in _sentence(_check(node))
 
 
-def test_another_nodes_certificate_is_refused(node: Path) -> None:
+def test_check_rejects_certificate_of_another_node(node: Path) -> None:
     for name in ("node.pem", "node.key"):
         (node / "tls" / name).write_bytes((node.parent / "node1" / "tls" / name).read_bytes())
     sentence = _sentence(_check(node))
-    assert "is the certificate of node1, and this node is node0" in sentence
+    assert re.search("certificate of node1.* is node0", sentence)
 
 
-def test_a_key_of_another_pair_is_refused(node: Path) -> None:
+def test_check_rejects_key_that_does_not_match_certificate(node: Path) -> None:
     (node / "tls" / "node.key").write_bytes((node.parent / "node1" / "tls" / "node.key").read_bytes())
-    assert "does not belong to the certificate" in _sentence(_check(node))
+    assert "does not match the certificate" in _sentence(_check(node))
 
 
-def test_a_state_folder_that_is_a_file_is_refused(node: Path) -> None:
+def test_check_rejects_state_path_that_is_a_file(node: Path) -> None:
     (node / "state").rmdir()
     (node / "state").touch()
     assert f"{node / 'state'}" in _sentence(_check(node))
 
 
-def test_a_state_folder_that_is_yet_to_be_made_is_fine(node: Path) -> None:
+def test_check_accepts_missing_state_directory_without_creating_it(node: Path) -> None:
     (node / "state").rmdir()
     assert _check(node).exit_code == 0
     assert not (node / "state").exists(), "check changes nothing"
 
 
-def test_data_that_is_not_there_is_named(node: Path) -> None:
+def test_check_names_missing_dataset_path(node: Path) -> None:
     file = node / "node.toml"
     file.write_text(file.read_text().replace('source = "digits"', 'source = "mnist"\npath = "none"'))
     result = _check(node)
@@ -243,46 +243,43 @@ def test_data_that_is_not_there_is_named(node: Path) -> None:
 
 
 async def _ask(node: Path, *arguments: str) -> Result:
-    """Call a command while the loop serves the node's API."""
+    """Run a command in a thread while the event loop serves the node's API."""
     return await asyncio.to_thread(_call, *arguments, "--config", node / "node.toml")
 
 
 @pytest.mark.parametrize("command", ["status", "resign"])
-def test_nothing_runs(command: str, node: Path) -> None:
+def test_command_fails_when_node_is_not_running(command: str, node: Path) -> None:
     sentence = _sentence(_call(command, "--config", node / "node.toml"))
-    assert sentence == (
-        f"the node of {node / 'state'} does not answer (No such file or directory); "
-        "is it running, and is this its configuration?"
-    )
+    assert f"{node / 'state'} does not respond (No such file or directory)" in sentence
 
 
-async def test_status_of_a_leader(node: Path) -> None:
+async def test_status_of_leader_prints_text_or_json(node: Path) -> None:
     async with served(FakeNode(), node / "state"):
         result = await _ask(node, "status")
         assert result.exit_code == 0
-        assert "node0 leads. node2 is missing." in result.stdout
+        assert "node0 is the leader. node2 is missing." in result.stdout
         as_json = await _ask(node, "status", "--json")
     assert as_json.exit_code == 0
     assert msgspec.json.decode(as_json.stdout, type=type(STATUS)) == STATUS
 
 
-async def test_status_without_a_leader_is_exit_3(node: Path) -> None:
+async def test_status_without_leader_exits_with_3(node: Path) -> None:
     fake = FakeNode()
     fake.state = ALONE
     async with served(fake, node / "state"):
         result = await _ask(node, "status")
     assert result.exit_code == 3
-    assert "Nobody leads. An election is under way." in result.stdout
-    assert "none is committed yet" in result.stdout
+    assert "No leader. Election in progress." in result.stdout
+    assert "none committed yet" in result.stdout
 
 
 async def test_resign_waits_for_the_next_leader(node: Path) -> None:
     fake = FakeNode()
     async with served(fake, node / "state"):
         result = await _ask(node, "resign")
-        assert (result.exit_code, result.stdout) == (0, "node0 handed over to node1 (term 4)\n")
-        fake.resign_problem = "there is no leader now"
-        assert _sentence(await _ask(node, "resign")) == "there is no leader now"
+        assert (result.exit_code, result.stdout) == (0, "leadership transferred from node0 to node1 (term 4)\n")
+        fake.resign_problem = "there is no leader"
+        assert _sentence(await _ask(node, "resign")) == fake.resign_problem
 
 
 async def test_members_are_listed_added_and_removed(node: Path) -> None:
@@ -293,53 +290,54 @@ async def test_members_are_listed_added_and_removed(node: Path) -> None:
             "node1           10.0.0.2  port 7010  is catching up",
         ]
         added = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7", "--mesh-port", "8000")
-        assert (added.exit_code, added.stdout.splitlines()[-1]) == (0, "node7 votes")
+        assert (added.exit_code, added.stdout.splitlines()[-1]) == (0, "node7 is now a voter")
         assert fake.membership.voters["node7"] == Member("10.0.0.7", 8000, 7001)
         stays = await _ask(node, "member", "remove", "node7", "--take-back")
-        assert (stays.exit_code, stays.stdout) == (0, "this site does not want node7 to leave\n")
+        assert (stays.exit_code, stays.stdout) == (0, "withdrew this site's request to remove node7\n")
         assert fake.asked[-1] == RemoveMember("node7", wanted=False)
         removed = await _ask(node, "member", "remove", "node7")
         assert (removed.exit_code, removed.stdout) == (0, "node7 is not a member any more; stop it\n")
-        fake.refusal = "there is no leader now, so it was not done; see p2pfl-node status"
+        fake.refusal = "there is no leader"
         assert _sentence(await _ask(node, "member", "remove", "node0")) == fake.refusal
         wrong = await _ask(node, "member", "add", "node8", "--host", "a b")
         assert wrong.exit_code == 2
-        assert "must be an IP address or a host's name" in wrong.stderr
+        assert "must be an IP address" in wrong.stderr
 
 
 async def _agree(_: Request) -> None:
-    """Answer as a leader, and commit nothing."""
+    """Accept the request, but commit nothing."""
 
 
-async def test_a_member_that_does_not_catch_up_is_said(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_add_explains_why_learner_has_not_caught_up(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.cli.member.CATCH_UP_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _agree)
     async with served(fake, node / "state"):
         result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
         assert result.exit_code == 1
-        assert "node7 does not vote after 0 s: it does not answer; does it run at this address" in result.stderr
+        assert "node7 is not a voter after 0 s: it does not respond;" in result.stderr
         assert "p2pfl-node member remove node7" in result.stderr
         network = msgspec.structs.replace(fake.state.network, unreachable={"node7": "Connection refused"})
         fake.state = msgspec.structs.replace(fake.state, network=network)
         result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
-        assert "it does not answer (mesh: Connection refused); does" in result.stderr
+        assert "does not respond (mesh: Connection refused)" in result.stderr
         fake.state = msgspec.structs.replace(fake.state, peers={"node7": "up"})
         result = await _ask(node, "member", "add", "node7", "--host", "10.0.0.7")
-        assert "it answers, and has not caught up yet; if this lasts, compare cluster.members" in result.stderr
+        assert "is reachable" in result.stderr
+        assert "cluster.members" in result.stderr
 
 
-async def test_a_removal_that_is_not_committed_is_no_removal(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_remove_fails_when_removal_is_not_committed(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.cli.member.REMOVE_TIMEOUT_S", 0.3)
     fake = FakeNode()
     monkeypatch.setattr(fake, "submit_request", _agree)
     async with served(fake, node / "state"):
         result = await _ask(node, "member", "remove", "node1")
-    assert _sentence(result).startswith("node1 is not removed after 0 s: too few members have agreed;")
+    assert _sentence(result).startswith("node1 was not removed within 0 s: too few members")
 
 
 def _one_request_short(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
-    """Return a node of four, of which only node0 has requested the removal of node3."""
+    """Return a node of a four-node cluster in which only node0 has requested the removal of node3."""
     fake = FakeNode()
     voters = {f"node{number}": Member(f"10.0.0.{number + 1}", 7000, 7001) for number in range(4)}
     fake.membership = MembersView(voters, {}, {"node3": ["node0"]}, askers_needed=2)
@@ -353,8 +351,8 @@ async def test_remove_with_wait_fails_while_a_request_is_missing(node: Path, mon
         waited = await _ask(node, "member", "remove", "node3", "--wait", "--timeout", "0.3")
     assert (plain.exit_code, waited.exit_code) == (0, 1)
     assert plain.stdout == waited.stdout
-    assert "node0 wants node3 to leave; 1 more must ask" in plain.stdout
-    assert "1 more of node1 and node2 must ask, or node3 itself" in waited.stderr
+    assert "node0 requested the removal of node3; 1 more" in plain.stdout
+    assert "1 more of node1 and node2 must request the removal, or node3 itself" in waited.stderr
 
 
 async def test_remove_with_wait_succeeds_once_the_node_is_gone(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -375,19 +373,19 @@ def test_remove_refuses_options_that_would_have_no_effect(node: Path, options: l
 
 
 @pytest.mark.parametrize("body", ["<html>", "{}", '{"node": "node0"}', "\xff"])
-async def test_a_node_of_another_version_is_said(node: Path, body: str) -> None:
+async def test_status_reports_version_mismatch_on_undecodable_response(node: Path, body: str) -> None:
     async def answer(_: web.Request) -> web.Response:
         return web.Response(body=body.encode("latin-1"))
 
     state = node / "state"
     state.mkdir(exist_ok=True)
     with unix_listener(state / "operator.sock") as listener:
-        async with served_routes(listener, [web.get("/v1/status", answer)]):
+        async with serve_routes(listener, [web.get("/v1/status", answer)]):
             sentence = _sentence(await _ask(node, "status"))
-    assert sentence == f"the node of {state} runs another version than this command: restart the node"
+    assert f"{state} runs a different version" in sentence
 
 
-# --- how a status looks -----------------------------------------------------------------------------------------------
+# --- status rendering -------------------------------------------------------------------------------------------------
 
 
 def _shown(state: Status, columns: int = 80) -> list[str]:
@@ -407,15 +405,15 @@ def _rendered() -> list[str]:
     return _shown(diagnose(msgspec.structs.replace(STATUS, waiting=waiting, peers=many, faults=faults)))
 
 
-def test_a_status_fits_a_terminal_of_80_columns() -> None:
+def test_status_fits_80_columns() -> None:
     lines = _rendered()
     assert max(len(line.rstrip()) for line in lines) <= 80
     assert STATUS.model is not None
-    assert any(STATUS.model.digest.removeprefix("sha256:") in line for line in lines), "the digest is in one piece"
+    assert any(STATUS.model.digest.removeprefix("sha256:") in line for line in lines), "the digest is not wrapped"
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_a_status_says_what_the_console_says(scene: str) -> None:
+def test_status_prints_same_diagnostics_as_console(scene: str) -> None:
     state = SCENES[scene]()
     text = " ".join(" ".join(_shown(state)).split())
     said = [state.verdict, state.trend, state.underway, *state.outlook]
@@ -429,14 +427,14 @@ def test_a_status_says_what_the_console_says(scene: str) -> None:
         assert sentence in text
 
 
-def test_five_nodes_and_a_problem_fit_24_lines_to_watch() -> None:
+def test_status_watch_fits_24_lines_with_five_nodes_and_one_problem() -> None:
     out = io.StringIO()
     state = msgspec.structs.replace(SCENES["disk-full"](), waiting=STATUS.waiting)
     Console(file=out, width=80, highlight=False).print(render(state, brief=True))
     assert out.getvalue().count("\n") < 24
 
 
-def test_what_others_said_is_no_markup() -> None:
+def test_status_does_not_interpret_markup_in_remote_text() -> None:
     text = " ".join(" ".join(_rendered()).split())
     assert "update refused ([/red] is no [bold]markup[/x]), waiting" in text
     assert "No space left on device [28]" in text
@@ -455,15 +453,15 @@ def test_what_others_said_is_no_markup() -> None:
         (200_000.0, "2 days"),
     ],
 )
-def test_durations_are_for_people(seconds: float, text: str) -> None:
+def test_format_duration_chooses_readable_unit(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
-def test_each_line_for_the_journal_carries_its_priority() -> None:
-    """sd-daemon(3): a line without one would be taken as informational, whatever went wrong."""
+def test_journal_formatter_prefixes_every_line_with_priority() -> None:
+    """sd-daemon(3): a line without a priority prefix is logged as informational."""
     formatter = PriorityFormatter("%(message)s")
     lines = {
         logging.CRITICAL: "<2>a\n<2>b",

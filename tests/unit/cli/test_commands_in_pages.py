@@ -1,4 +1,4 @@
-"""Every command that a page shows exists, with each option that it shows."""
+"""Every command and option shown in the documentation exists."""
 
 import re
 import shlex
@@ -15,7 +15,7 @@ SHOWN = re.compile(r"(?<![\w.-])(?<!-aG )(?<!lib/)p2pfl-node ((?:--)?[a-z][^`\n|
 
 
 def _missing(words: list[str]) -> str:
-    """Return the first word of a command line that names no command or option of ours; empty if all do."""
+    """Return the first word of a command line that is an unknown command or option; empty if there is none."""
     command: click.Command = main
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
         name, *words = words
@@ -28,8 +28,8 @@ def _missing(words: list[str]) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_commands(page: Path) -> None:
-    """In prose, the name of the program is no command."""
+def test_commands_and_options_in_docs_exist(page: Path) -> None:
+    """Only code blocks and inline code are checked: in prose, the program's name does not start a command."""
     code = "\n".join(re.findall(r"^```.*?^```|`[^`]+`", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL))
     code = code.replace("\\\n", "")
     shown = [shlex.split(command, comments=True) for command in SHOWN.findall(code)]

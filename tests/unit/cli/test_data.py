@@ -1,4 +1,4 @@
-"""``p2pfl-node data``: a site's own table, and what all sites know together, as an operator reads it."""
+"""``p2pfl-node data``: describing a local table, and printing the statistics pooled across sites."""
 
 import asyncio
 from pathlib import Path
@@ -30,7 +30,7 @@ LOANS = Study(
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """The folder of a node with a table of loans."""
+    """The directory of a node with a table of loans."""
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
     path = tmp_path / "loans.csv"
     path.write_text("income [eur],debt,job\n52000,1.5,smith\n48000,,clerk\n1250000,3.5,smith\n")
@@ -59,11 +59,11 @@ def _sentence(result: Result) -> str:
     return result.stderr.removeprefix("Error: ").rstrip()
 
 
-def test_the_columns_of_a_sites_own_table(folder: Path) -> None:
+def test_describe_summarizes_columns_of_local_table(folder: Path) -> None:
     for words in (["loans"], []):
         title, headings, _, *columns = _lines(_run(folder, "data", "describe", *words))
         assert title[-2:] == ["3", "rows"]
-        assert headings == ["column", "missing", "different", "least", "mean", "most"]
+        assert headings == ["column", "missing", "distinct", "min", "mean", "max"]
         assert columns == [
             ["income", "[eur]", "0", "3", "48000", "450000", "1250000"],
             ["debt", "1", "2", "1.5", "2.5", "3.5"],
@@ -71,13 +71,13 @@ def test_the_columns_of_a_sites_own_table(folder: Path) -> None:
         ]
 
 
-def test_which_table_is_meant(folder: Path) -> None:
+def test_describe_fails_on_unknown_ambiguous_or_missing_table(folder: Path) -> None:
     assert _sentence(_run(folder, "data", "describe", "cards")) == "there is no table cards; this site has loans"
     file = folder / "node.toml"
     _have(file, loans=Data("table", file), cards=Data("table", file))
-    assert _sentence(_run(folder, "data", "describe")) == "say which table; this site has cards, loans"
+    assert _sentence(_run(folder, "data", "describe")) == "specify a table; this site has cards, loans"
     _have(file, digits=Data())
-    assert _sentence(_run(folder, "data", "describe")).startswith("this site has no table; name one in")
+    assert _sentence(_run(folder, "data", "describe")).startswith("this site has no table;")
 
 
 async def _statistics(folder: Path, tensors: dict[str, np.ndarray], study: Study = LOANS) -> Result:
@@ -89,18 +89,16 @@ async def _statistics(folder: Path, tensors: dict[str, np.ndarray], study: Study
         return await asyncio.to_thread(_run, folder, "data", "statistics")
 
 
-async def test_what_all_sites_know_together(folder: Path) -> None:
+async def test_statistics_prints_pooled_column_statistics(folder: Path) -> None:
     pooled = np.array([[900, 880, 900, 880], [0, 20, 0, 20], [51234.5, 8, 10, 2], [9876.5, 2, 1, 1]], np.float32)
     title, headings, _, *columns = _lines(await _statistics(folder, {"0.pooled": pooled}))
     assert title[0] == "loans:"
-    assert headings == ["column", "values", "missing", "mean", "spread"]
+    assert headings == ["column", "count", "missing", "mean", "std"]
     assert columns == [["income", "900", "0", "51234", "9876.5"], ["debt", "880", "20", "8", "2"]], "no logarithms"
 
 
-async def test_there_may_be_nothing_to_know(folder: Path) -> None:
+async def test_statistics_fails_before_statistics_round_or_without_numeric_columns(folder: Path) -> None:
     untold = {"0.pooled": np.zeros((4, 4), np.float32)}
-    assert "have not told their sums for the study loans yet" in _sentence(await _statistics(folder, untold))
+    assert "statistics round of the study loans has not finished" in _sentence(await _statistics(folder, untold))
     images = {"hidden.weight": np.ones(3, np.float32)}
-    assert (
-        _sentence(await _statistics(folder, images)) == "the study loans learns from no table with columns of numbers"
-    )
+    assert "loans does not use a table with numeric columns" in _sentence(await _statistics(folder, images))

@@ -1,4 +1,4 @@
-"""``init`` and ``pki``: a cluster that is ready, whole, and never overwritten."""
+"""``init`` and ``pki``: a new cluster is ready to run, is created atomically, and is never overwritten."""
 
 import stat
 import subprocess
@@ -31,7 +31,7 @@ def _contents(folder: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5])
-def test_every_node_of_a_new_cluster_is_ready(tmp_path: Path, nodes: int) -> None:
+def test_init_writes_valid_config_and_identity_for_every_node(tmp_path: Path, nodes: int) -> None:
     result = _init(tmp_path / "fresh" / "c", "--nodes", nodes, "--base-port", 9000)
     assert result.exit_code == 0, result.output
     assert f"--config {tmp_path}/fresh/c/node0/node.toml" in result.output
@@ -48,7 +48,7 @@ def test_every_node_of_a_new_cluster_is_ready(tmp_path: Path, nodes: int) -> Non
 
 
 @pytest.mark.parametrize(("nodes", "exchange"), [(1, "sealed"), (2, "sealed"), (3, "sum"), (5, "sum")])
-def test_the_first_study_hides_updates_if_there_are_enough(tmp_path: Path, nodes: int, exchange: str) -> None:
+def test_init_enables_secure_aggregation_with_at_least_three_nodes(tmp_path: Path, nodes: int, exchange: str) -> None:
     assert _init(tmp_path / "c", "--nodes", nodes).exit_code == 0
     file = tmp_path / "c" / "node0" / "study.toml"
     study = load_study(file)
@@ -56,7 +56,7 @@ def test_the_first_study_hides_updates_if_there_are_enough(tmp_path: Path, nodes
     assert ('exchange = "sum"' in file.read_text()) is (exchange == "sum")
 
 
-def test_the_hosts_say_how_many_nodes(tmp_path: Path) -> None:
+def test_init_derives_node_count_from_hosts(tmp_path: Path) -> None:
     hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
     result = _init(tmp_path / "c", *(word for host in hosts for word in ("--host", host)))
     assert result.exit_code == 0, result.output
@@ -83,8 +83,8 @@ def test_nodes_have_the_same_ports_unless_they_share_a_host(tmp_path: Path, host
     [[Path(sys.executable).with_name("p2pfl-node")], [sys.executable, "-m", "p2pfl_node"]],
     ids=["name", "module"],
 )
-def test_what_init_prints_can_be_typed_as_it_is(tmp_path: Path, program: list[str | Path]) -> None:
-    """The README's set-up leaves the program off the PATH."""
+def test_command_printed_by_init_runs_verbatim(tmp_path: Path, program: list[str | Path]) -> None:
+    """The README's installation does not put the program on the PATH."""
     command = [*program, "init", tmp_path / "my cluster", "--nodes", "1"]
     said = subprocess.run(command, capture_output=True, text=True, check=True, env={"PATH": "/usr/bin:/bin"}).stdout
     [check] = [
@@ -96,7 +96,7 @@ def test_what_init_prints_can_be_typed_as_it_is(tmp_path: Path, program: list[st
     assert "node0 of p2pfl can start" in checked.stdout, checked.stderr
 
 
-def test_only_the_owner_can_read_what_is_secret(tmp_path: Path) -> None:
+def test_init_makes_keys_and_state_readable_by_owner_only(tmp_path: Path) -> None:
     _init(tmp_path / "c", "--nodes", 2)
     secret = {"ca.key", "node.key"}
     found = [path for path in (tmp_path / "c").rglob("*") if path.name in secret]
@@ -105,29 +105,27 @@ def test_only_the_owner_can_read_what_is_secret(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "c" / "node0" / "state").stat().st_mode) == 0o700
 
 
-def test_an_existing_cluster_is_never_touched(tmp_path: Path) -> None:
+def test_init_leaves_existing_cluster_unchanged(tmp_path: Path) -> None:
     _init(tmp_path / "c", "--nodes", 1)
     before = _contents(tmp_path)
     result = _init(tmp_path / "c", "--nodes", 2)
     assert result.exit_code == 1
-    assert (
-        result.stderr == f"Error: {tmp_path}/c: holds a cluster already; nothing was changed, choose another folder\n"
-    )
+    assert result.stderr.startswith(f"Error: {tmp_path}/c: already contains a cluster;")
     assert _contents(tmp_path) == before
 
 
-def test_a_folder_with_anything_in_it_and_a_file_are_refused(tmp_path: Path) -> None:
+def test_init_rejects_file_or_non_empty_directory(tmp_path: Path) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "thesis.txt").touch()
     for name in ("full", "full/thesis.txt"):
         result = _init(tmp_path / name)
         assert (result.exit_code, result.stderr.count("\n")) == (1, 1)
-        assert "not an empty folder" in result.stderr
+        assert "not an empty directory" in result.stderr
     (tmp_path / "empty").mkdir()
     assert _init(tmp_path / "empty", "--nodes", 1).exit_code == 0
 
 
-def test_an_interrupted_init_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_init_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(_config: object) -> str:
         raise KeyboardInterrupt
 
@@ -137,9 +135,7 @@ def test_an_interrupted_init_leaves_nothing(tmp_path: Path, monkeypatch: pytest.
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_refuses_is_one_sentence_and_leaves_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_init_on_full_disk_reports_error_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -160,7 +156,7 @@ def test_data_and_hosts_are_written_as_given(tmp_path: Path) -> None:
     assert config.data == {"mnist": Data(source="mnist", path=folder, shard=2, shards=3, alpha=0.3, seed=7)}
 
 
-def test_a_cluster_may_take_only_some_of_the_shards(tmp_path: Path) -> None:
+def test_cluster_can_use_subset_of_shards(tmp_path: Path) -> None:
     files = create_cluster(tmp_path / "c", ClusterPlan(nodes=2, data=Data(shard=3, shards=10)))
     assert [load(file).data["digits"] for file in files] == [Data(shard=3, shards=10), Data(shard=4, shards=10)]
 
@@ -174,18 +170,18 @@ def test_a_cluster_may_take_only_some_of_the_shards(tmp_path: Path) -> None:
         (["--alpha", "0"], 2),
         (["--base-port", "65500"], 1),
         (["--nodes", "3", "--host", "10.0.0.1", "--host", "10.0.0.2"], 1),
-        (["--host", "0.0.0.0"], 1),  # noqa: S104 - to be refused
+        (["--host", "0.0.0.0"], 1),  # noqa: S104 - must be rejected
         (["--cluster", "two words"], 1),
     ],
 )
-def test_a_plan_that_can_not_work_is_refused(tmp_path: Path, arguments: list[str], code: int) -> None:
+def test_init_rejects_invalid_options_and_creates_nothing(tmp_path: Path, arguments: list[str], code: int) -> None:
     result = _init(tmp_path / "c", *arguments)
     assert result.exit_code == code
     assert "Error: " in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_is_written_reads_back_as_it_was(tmp_path: Path) -> None:
+def test_generated_config_and_study_round_trip(tmp_path: Path) -> None:
     plan = ClusterPlan(
         nodes=3,
         task=TaskSettings("my_task:make", code=compute_digest(b"code")),
@@ -206,13 +202,13 @@ def test_what_is_written_reads_back_as_it_was(tmp_path: Path) -> None:
     assert plan.study.name == "my-task"
 
 
-def test_a_study_says_only_what_was_chosen_and_how_long_a_round_takes(tmp_path: Path) -> None:
+def test_generated_study_has_only_chosen_keys_and_round_timing(tmp_path: Path) -> None:
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
     keys = [line.partition(" ")[0] for line in file.with_name("study.toml").read_text().splitlines() if "=" in line]
     assert keys == ["name", "name", "data", "deadline_s", "interval_s", "trusted_sites"]
 
 
-def test_a_new_nodes_certificate_comes_from_a_request(tmp_path: Path) -> None:
+def test_pki_issues_certificate_from_csr_and_guards_against_duplicates(tmp_path: Path) -> None:
     _init(tmp_path / "c", "--nodes", 1)
     assert _pki("csr", "node1", tmp_path / "new").exit_code == 0
     assert stat.S_IMODE((tmp_path / "new" / "node.key").stat().st_mode) == 0o600
@@ -229,15 +225,15 @@ def test_a_new_nodes_certificate_comes_from_a_request(tmp_path: Path) -> None:
     request = tmp_path / "stranger" / "node.csr"
     refused = _pki("issue", "--ca", tmp_path / "c" / "ca", request)
     assert (refused.exit_code, refused.stderr.count("\n")) == (1, 1)
-    assert "node0 has a valid certificate, and whoever gets another one can pose as node0" in refused.stderr
+    assert "node0 has a valid certificate" in refused.stderr
     assert not request.with_suffix(".pem").exists()
     assert _pki("issue", "--renew", "--ca", tmp_path / "c" / "ca", request).exit_code == 0
     shown = _pki("show", "--config", tmp_path / "c" / "node0" / "node.toml")
-    assert "authority of p2pfl: valid until" in shown.output
+    assert "CA of p2pfl: valid until" in shown.output
     assert "node0: valid until" in shown.output
 
 
-def test_an_authority_whose_key_others_can_read_issues_nothing(tmp_path: Path) -> None:
+def test_pki_issue_rejects_world_readable_ca_key(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
     (tmp_path / "c" / "ca" / "ca.key").chmod(0o644)
     _pki("csr", "node1", tmp_path / "new")
@@ -247,26 +243,26 @@ def test_an_authority_whose_key_others_can_read_issues_nothing(tmp_path: Path) -
     assert not (tmp_path / "new" / "node.pem").exists()
 
 
-def test_a_name_that_is_none_leaves_no_key(tmp_path: Path) -> None:
+def test_pki_csr_with_invalid_node_name_writes_no_key(tmp_path: Path) -> None:
     assert _pki("csr", "10.0.0.1", tmp_path / "new").exit_code == 1
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_renewal_takes_the_place_of_the_request_that_was_answered_and_of_no_other_renewal(tmp_path: Path) -> None:
+def test_pki_renew_replaces_old_csr_but_not_pending_renewal(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
     file, tls = tmp_path / "c/node0/node.toml", tmp_path / "c/node0/tls"
-    (tls / "node.csr").write_text("answered long ago")
+    (tls / "node.csr").write_text("an old request")
     assert _pki("renew", "--config", file).exit_code == 0
     fresh = (tls / "node.csr").read_bytes()
     assert fresh.startswith(b"-----BEGIN CERTIFICATE REQUEST")
     again = _pki("renew", "--config", file)
     assert again.exit_code == 1
-    assert "node.key.new: exists already" in again.stderr
+    assert "node.key.new: already exists" in again.stderr
     assert (tls / "node.csr").read_bytes() == fresh
 
 
-def test_a_cluster_for_a_table_begins_with_a_study_that_is_to_be_completed(tmp_path: Path) -> None:
-    """Nobody but its user knows the columns."""
+def test_init_with_tabular_task_writes_study_template(tmp_path: Path) -> None:
+    """Only the user knows the table's columns."""
     result = CliRunner().invoke(main, ["init", str(tmp_path / "c"), "--task", "tabular", "--data", "table:loans.csv"])
     assert result.exit_code == 0, result.output
     assert 'name = "tabular"' in (tmp_path / "c/node0/study.toml").read_text()

@@ -1,4 +1,4 @@
-"""The daemon's log: a line that repeats is left out for a minute and counted; news never is."""
+"""Log deduplication: a repeated line is suppressed for a minute and counted, unless it is marked as news."""
 
 import logging
 
@@ -7,7 +7,7 @@ from appliance.common.ids import Monotonic
 
 
 class _Log:
-    """What a filter lets through, at times that the test says."""
+    """Passes records through a ``DuplicateFilter`` on a fake clock."""
 
     def __init__(self) -> None:
         self.now = Monotonic(1000.0)
@@ -19,17 +19,17 @@ class _Log:
         return record.getMessage() if self._filter.filter(record) else ""
 
 
-def test_the_same_line_comes_once_a_minute_and_says_how_often_it_did_not() -> None:
+def test_duplicate_line_is_logged_once_per_minute_with_suppressed_count() -> None:
     log = _Log()
     assert log.say(0, "refused: %s", "bad") == "refused: bad"
     assert [log.say(10, "refused: %s", "bad") for _ in range(5)] == [""] * 5
-    assert log.say(10, "refused: %s", "bad") == "refused: bad (5 more since this was last said)"
+    assert log.say(10, "refused: %s", "bad") == "refused: bad (5 duplicates suppressed)"
     assert log.say(59, "refused: %s", "bad") == ""
-    assert log.say(61, "refused: %s", "bad") == "refused: bad (1 more since this was last said)"
+    assert log.say(61, "refused: %s", "bad") == "refused: bad (1 duplicates suppressed)"
     assert log.say(61, "refused: %s", "bad") == "refused: bad"
 
 
-def test_another_text_or_level_is_another_line() -> None:
+def test_different_text_or_level_is_not_a_duplicate() -> None:
     log = _Log()
     assert log.say(0, "round %d is open", 1)
     assert log.say(0, "round %d is open", 2)
@@ -37,14 +37,14 @@ def test_another_text_or_level_is_another_line() -> None:
     assert not log.say(0, "round %d is open", 1)
 
 
-def test_news_always_comes() -> None:
+def test_line_marked_as_news_is_never_suppressed() -> None:
     log = _Log()
     assert all(log.say(1, "%s is down", "node3", is_news=True) for _ in range(10))
 
 
-def test_memory_is_bounded() -> None:
+def test_duplicate_filter_memory_is_bounded() -> None:
     log = _Log()
     for number in range(1000):
         log.say(0, "line %d", number)
     assert len(log._filter._last_logged) == 256
-    assert log.say(0, "line %d", 0), "the longest unseen is forgotten first"
+    assert log.say(0, "line %d", 0), "the least recently seen line is evicted first"

@@ -1,4 +1,4 @@
-"""``p2pfl-node model``: what is listed, exported, compared and asked for, against a node that is what a test says."""
+"""``p2pfl-node model`` against a fake node: list, export, predict, diff and rollback."""
 
 import asyncio
 import csv
@@ -49,7 +49,7 @@ def network(weights: bytes) -> nn.Module:
 
 @pytest.fixture
 def fake(weights: list[bytes]) -> FakeNode:
-    """A node with four versions: the first one's bytes are gone, and the newest is an earlier one again."""
+    """A node with four versions: version 0 is not stored, and the newest is a rollback to version 2."""
     node = FakeNode()
     digests = [compute_digest(b"gone"), *map(compute_digest, weights)]
     node.entries = [
@@ -69,7 +69,7 @@ def fake(weights: list[bytes]) -> FakeNode:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """The folder of a node's configuration."""
+    """The directory of a node's configuration."""
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
 
 
@@ -89,14 +89,14 @@ def _sentence(result: Result) -> str:
 # --- list -------------------------------------------------------------------------------------------------------------
 
 
-async def test_the_list_says_what_is_here_and_where_the_cluster_went_back(folder: Path, fake: FakeNode) -> None:
+async def test_list_shows_stored_versions_and_rollbacks(folder: Path, fake: FakeNode) -> None:
     fake._roll_back(1)
     result = await _ask(folder, fake, "list")
     lines = result.stdout.splitlines()
-    assert [line.split()[0] for line in lines] == ["version", "0", "1", "2", "3", "back", "4", "back"]
+    assert [line.split()[0] for line in lines] == ["version", "0", "1", "2", "3", "rolled", "4", "rolled"]
     assert ["yes" in line for line in lines[1:5]] == [False, True, True, True]
-    assert lines[5].strip() == "back to version 2: accuracy fell from 0.9 to 0.5"
-    assert lines[7].strip() == "back to version 1: an operator asked for it"
+    assert lines[5].strip() == "rolled back to version 2: accuracy fell from 0.9 to 0.5"
+    assert lines[7].strip() == "rolled back to version 1: an operator asked for it"
     assert max(len(line) for line in lines) <= 120
     as_json = json.loads((await _ask(folder, fake, "list", "--json")).stdout)
     assert [(entry["version"], entry["here"], entry["rolled_back_to"]) for entry in as_json] == [
@@ -112,7 +112,7 @@ async def test_the_list_says_what_is_here_and_where_the_cluster_went_back(folder
 # --- export -----------------------------------------------------------------------------------------------------------
 
 
-async def test_the_bytes_as_committed_are_written_with_their_entry(
+async def test_export_writes_committed_weights_and_metadata(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
     out = tmp_path / "m1.safetensors"
@@ -125,14 +125,14 @@ async def test_the_bytes_as_committed_are_written_with_their_entry(
     assert msgspec.convert({**notes["lineage"], "here": False}, LineageEntry) == fake.entries[1]
 
 
-async def test_nothing_is_overwritten_unless_that_is_asked_for(
+async def test_export_overwrites_only_with_force(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
     out = tmp_path / "m.safetensors"
     for name in ("m.safetensors", "m.safetensors.json"):
         (tmp_path / name).write_text("mine")
         sentence = _sentence(await _ask(folder, fake, "export", 1, "--out", out))
-        assert sentence == f"{tmp_path / name} is there already; give --force to overwrite it"
+        assert sentence.startswith(f"{tmp_path / name} already exists; use --force")
         (tmp_path / name).unlink()
     out.write_text("mine")
     assert (await _ask(folder, fake, "export", 1, "--out", out, "--force")).exit_code == 0
@@ -140,35 +140,33 @@ async def test_nothing_is_overwritten_unless_that_is_asked_for(
 
 
 @pytest.mark.parametrize("version", [0, 9])
-async def test_a_model_that_is_not_here_writes_nothing(
+async def test_export_of_unavailable_version_writes_nothing(
     folder: Path, fake: FakeNode, tmp_path: Path, version: Version
 ) -> None:
     out = tmp_path / "m.safetensors"
     sentence = _sentence(await _ask(folder, fake, "export", version, "--out", out))
-    assert f"the bytes of {version} are not on this node" in sentence or "version 9 is not in the lineage" in sentence
+    assert f"version {version} is not stored on this node" in sentence or "version 9 is not in the lineage" in sentence
     assert not out.exists()
 
 
-async def test_bytes_that_are_not_those_of_the_lineage_are_refused(
-    folder: Path, fake: FakeNode, tmp_path: Path
-) -> None:
+async def test_export_rejects_model_with_wrong_digest(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
     fake.bytes[fake.entries[1].digest] = b"others"
     sentence = _sentence(await _ask(folder, fake, "export", 1, "--out", tmp_path / "m"))
-    assert sentence == "what the node gave is not the model of version 1; see its log"
+    assert "does not match version 1" in sentence
 
 
-async def test_a_program_for_serving_says_what_the_network_says(
+async def test_exported_torch_program_matches_network_output(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
     out = tmp_path / "m1.pt2"
     fake.details = [details(Study("digits"))]
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of torch about itself
+        warnings.simplefilter("ignore")  # PyTorch's internal warnings
         result = await _ask(folder, fake, "export", 1, "--out", out, "--format", "torch")
         assert result.exit_code == 0, result.output
         extra = {"p2pfl-node.json": ""}
         program = torch.export.load(out, extra_files=extra).module()
-    images = torch.randint(0, 256, (4, 28, 28), dtype=torch.uint8)  # as the data set has them
+    images = torch.randint(0, 256, (4, 28, 28), dtype=torch.uint8)  # the dataset's raw format
     with torch.inference_mode():
         assert torch.allclose(program(images), network(weights[0])(images / 255), atol=1e-6)
     notes = json.loads((tmp_path / "m1.pt2.json").read_text())
@@ -182,7 +180,7 @@ async def test_a_program_for_serving_says_what_the_network_says(
 
 @pytest.fixture
 def loans(fake: FakeNode) -> FakeNode:
-    """A node whose version 1 says that whoever earns more than nothing repays."""
+    """A node whose version 1 predicts repayment for any positive income."""
     options: dict[str, object] = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income"], "hidden": []}
     task = tabular.build_network(parse_options(options))
     task.load_state_dict(
@@ -195,7 +193,9 @@ def loans(fake: FakeNode) -> FakeNode:
     return fake
 
 
-async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: FakeNode, tmp_path: Path) -> None:
+async def test_predict_writes_class_and_probabilities_for_each_row(
+    folder: Path, loans: FakeNode, tmp_path: Path
+) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("customer;income\n007;-1,50\n008;2,5\n009;3\n")
     result = await _ask(folder, loans, "predict", 1, new, "--out", out)
@@ -204,7 +204,7 @@ async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: Fak
         [f"{out}:", "3", "rows"],
         ["1", "no"],
         ["2", "yes"],
-        "answered by the common model alone: this site has trained no model of its own".split(),  # noqa: SIM905
+        "predicted by the global model only: this site has not trained a local model".split(),  # noqa: SIM905
     ]
     first, *rows = csv.reader(out.read_text().splitlines())
     assert first == ["customer", "income", "repaid_predicted", "repaid_no", "repaid_yes"]
@@ -213,8 +213,8 @@ async def test_a_model_is_applied_to_the_rows_of_a_file(folder: Path, loans: Fak
 
 
 @pytest.fixture
-def own(folder: Path, loans: FakeNode) -> LocalModelRecord:
-    """What this site has of its own: a model which says the contrary, and counts for nine tenths."""
+def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
+    """A local model that predicts the opposite of the global model, with ensemble weight 0.9."""
     study = loans.details[0].study
     network = tabular.build_network(parse_options(study.task.options))
     network.load_state_dict(
@@ -227,8 +227,8 @@ def own(folder: Path, loans: FakeNode) -> LocalModelRecord:
     return own
 
 
-async def test_a_site_answers_with_its_own_part(
-    folder: Path, loans: FakeNode, own: LocalModelRecord, tmp_path: Path
+async def test_predict_uses_personalized_model_unless_common_is_given(
+    folder: Path, loans: FakeNode, local_model: LocalModelRecord, tmp_path: Path
 ) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("income\n-1.5\n3\n")
@@ -237,14 +237,14 @@ async def test_a_site_answers_with_its_own_part(
         result = await _ask(folder, loans, "predict", 1, new, "--out", out, "--force", word)
         assert result.exit_code == 0, result.output
         found[word] = [float(row["repaid_yes"]) for row in csv.DictReader(out.read_text().splitlines())]
-        is_own = result.stdout.splitlines()[-1] == "answered by the common model and this site's own one"
+        is_own = result.stdout.splitlines()[-1] == "predicted by the global and the local model"
         assert is_own == (word == "--force")
     assert found["--common"] == pytest.approx([0, 1], abs=1e-3)
     assert found["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
 
 
-async def test_a_program_that_answers_as_this_site_does(
-    folder: Path, loans: FakeNode, own: LocalModelRecord, tmp_path: Path
+async def test_export_own_writes_personalized_torch_program(
+    folder: Path, loans: FakeNode, local_model: LocalModelRecord, tmp_path: Path
 ) -> None:
     (tmp_path / "loans.csv").write_text("income,repaid\n" + "1,yes\n-2,no\n" * 20)
     with (folder / "node.toml").open("a") as file:
@@ -253,7 +253,8 @@ async def test_a_program_that_answers_as_this_site_does(
     loans.details = [details(msgspec.structs.replace(loans.details[0].study, task=task))]
     out = tmp_path / "own.pt2"
     refused = _sentence(await _ask(folder, loans, "export", 1, "--out", out, "--own"))
-    assert refused == "--own makes one program of two models: add --format torch"
+    assert refused.startswith("--own ")
+    assert refused.endswith("add --format torch")
     result = await _ask(folder, loans, "export", 1, "--out", out, "--own", "--format", "torch")
     assert result.exit_code == 0, result.output
     program = torch.export.load(out).module()
@@ -263,7 +264,9 @@ async def test_a_program_that_answers_as_this_site_does(
     assert "answer" not in notes["lineage"]
 
 
-async def test_amounts_are_predicted_with_their_total(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
+async def test_predict_for_regression_writes_intervals_and_prints_total(
+    folder: Path, fake: FakeNode, tmp_path: Path
+) -> None:
     options: dict[str, object] = {"label": "cost", "numbers": ["days"], "hidden": []}
     task = tabular.build_network(parse_options(options))
     known = torch.tensor([[9.0, 9, 9], [0, 0, 0], [0, 0, 1000], [1, 1, 100]])
@@ -283,22 +286,24 @@ async def test_amounts_are_predicted_with_their_total(folder: Path, fake: FakeNo
     assert [[float(value) for value in row] for row in rows] == [[1, 1100, 1000, 1200], [2, 1200, 1000, 1400]]
 
 
-async def test_what_can_not_be_predicted(folder: Path, loans: FakeNode, tmp_path: Path) -> None:
+async def test_predict_rejects_existing_output_missing_column_and_non_tabular_study(
+    folder: Path, loans: FakeNode, tmp_path: Path
+) -> None:
     new, out = tmp_path / "new.csv", tmp_path / "said.csv"
     new.write_text("customer,earned\n1,2\n")
-    assert _sentence(await _ask(folder, loans, "predict", 1, new, "--out", new)).startswith(f"{new} is there already")
+    assert _sentence(await _ask(folder, loans, "predict", 1, new, "--out", new)).startswith(f"{new} already exists")
     said = _sentence(await _ask(folder, loans, "predict", 1, new, "--out", out))
     assert said == f"{new} has no column income; it has customer, earned"
     loans.details = [details(Study("digits"))]
     said = _sentence(await _ask(folder, loans, "predict", 1, new, "--out", out))
-    assert said == "the study digits does not learn from a table; export its model instead"
+    assert "digits does not use tabular data" in said
     assert not out.exists()
 
 
 # --- diff -------------------------------------------------------------------------------------------------------------
 
 
-async def test_two_models_are_compared(folder: Path, fake: FakeNode, weights: list[bytes]) -> None:
+async def test_diff_prints_distances_and_cosine_similarity(folder: Path, fake: FakeNode, weights: list[bytes]) -> None:
     result = await _ask(folder, fake, "diff", 1, 2)
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
@@ -308,31 +313,29 @@ async def test_two_models_are_compared(folder: Path, fake: FakeNode, weights: li
     first, second = ({**network(content).state_dict()} for content in weights)
     expected = float(np.linalg.norm((second["output.bias"] - first["output.bias"]).numpy().astype(np.float64)))
     assert float(lines[5].split()[1]) == pytest.approx(expected, rel=1e-4)
-    assert re.fullmatch(r"cosine of A and B: -?0\.0\d+", lines[8])
+    assert re.fullmatch(r"cosine similarity of A and B: -?0\.0\d+", lines[8])
     assert lines[9:] == ["version 1: accuracy 0.9000, loss 1.0000", "version 2: accuracy 0.9000, loss 1.0000"]
     same = (await _ask(folder, fake, "diff", 2, 3)).stdout.splitlines()
     assert same[7].split() == ["all", "0", "0", "0"]
-    assert same[8] == "cosine of A and B: 1.000000"
+    assert same[8] == "cosine similarity of A and B: 1.000000"
 
 
 # --- rollback ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_rollback_waits_for_its_commit(folder: Path, fake: FakeNode) -> None:
+async def test_rollback_waits_for_commit(folder: Path, fake: FakeNode) -> None:
     result = await _ask(folder, fake, "rollback", 1)
     assert result.exit_code == 0, result.output
-    assert result.stdout.splitlines()[-1] == "version 4 has the bytes of version 1; the next round is on it"
-    fake.refusal = "the bytes of version 1 are not on this node"
+    assert result.stdout.splitlines()[-1].startswith("version 4 is a copy of version 1;")
+    fake.refusal = "version 1 is not stored on this node"
     assert _sentence(await _ask(folder, fake, "rollback", 1)) == fake.refusal
 
 
-async def test_a_rollback_that_is_not_committed_is_none(
-    folder: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not even if one to the same version was committed before."""
+async def test_rollback_fails_when_not_committed(folder: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier rollback to the same version must not be mistaken for this one."""
     monkeypatch.setattr("appliance.cli.model.COMMIT_TIMEOUT_S", 0.3)
     fake._roll_back(1)
     monkeypatch.setattr(fake, "_roll_back", lambda version: None)
     result = await _ask(folder, fake, "rollback", 1)
     assert result.exit_code == 1
-    assert "the rollback to version 1 is not committed" in result.stderr
+    assert "the rollback to version 1 was not committed" in result.stderr

@@ -1,4 +1,4 @@
-"""``run --all`` starts the trainer unless it is told not to: then programs of one's own train."""
+"""``run --all`` starts the trainer, except with ``--no-trainer``, which leaves training to the user's programs."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +12,7 @@ from appliance.config.cluster_init import ClusterPlan, create_cluster
 
 
 class Ended:
-    """A process that has done its work."""
+    """A fake process that has exited successfully."""
 
     returncode = 0
 
@@ -28,7 +28,7 @@ class Ended:
 
 
 @pytest.mark.parametrize(("options", "trainers"), [([], 1), (["--trainer"], 1), (["--no-trainer"], 0)])
-def test_the_trainer_is_a_matter_of_choice(
+def test_run_all_starts_trainer_unless_disabled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], trainers: int
 ) -> None:
     create_cluster(tmp_path / "c", ClusterPlan(nodes=2))

@@ -1,4 +1,4 @@
-"""``p2pfl-node simulate``: many sites on this machine learn as real ones do."""
+"""``p2pfl-node simulate``: federated training with many sites on one machine."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,14 +20,14 @@ LOANS = Study("loans", task=TaskSettings("tabular", "table", options=OPTIONS), t
 
 @pytest.fixture(autouse=True)
 def threads() -> Iterator[None]:
-    """Sites as threads of this process: others would import PyTorch first."""
+    """Run sites as threads: each worker process would have to import PyTorch."""
     with joblib.parallel_config("threading"):
         yield
 
 
 @pytest.fixture
 def banks(tmp_path: Path) -> list[Data]:
-    """Three files; the customers of each earn more than those of the one before."""
+    """Three non-IID tables: the mean income rises from one bank to the next."""
     random, found = np.random.default_rng(0), []
     for bank in range(3):
         income, debt = random.normal(30 + 30 * bank, 10, 400), random.normal(60, 20, 400)
@@ -37,11 +37,11 @@ def banks(tmp_path: Path) -> list[Data]:
     return found
 
 
-def test_sites_learn_together_from_what_they_know_of_their_columns(banks: list[Data], tmp_path: Path) -> None:
+def test_simulation_pools_column_statistics_and_converges_reproducibly(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
     pooled = parse_model(simulation.initial_model, read_network_layout(simulation.initial_model))["0.pooled"]
     assert pooled[0, 0] == 936, "about 80 % of the rows"
-    assert pooled[2:, 0] == pytest.approx([60, 26.5], rel=0.05), "mean and spread over all banks, not within one"
+    assert pooled[2:, 0] == pytest.approx([60, 26.5], rel=0.05), "mean and standard deviation across all banks"
     curve = list(simulation.run(6, Aggregation()))
     assert len(curve) == 7
     assert {metrics.samples for metrics in curve} == {264}
@@ -49,7 +49,7 @@ def test_sites_learn_together_from_what_they_know_of_their_columns(banks: list[D
     assert [metrics.accuracy for metrics in simulation.run(6, Aggregation())] == [each.accuracy for each in curve]
 
 
-def test_for_comparison_each_site_alone_and_all_rows_in_one_place(banks: list[Data], tmp_path: Path) -> None:
+def test_centralized_baseline_beats_worst_local_only_baseline(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
     everything = tmp_path / "all.csv"
     tables = [bank.path.read_text().splitlines() for bank in banks if bank.path]
@@ -69,19 +69,19 @@ def _run(folder: Path, text: str, *words: str) -> Result:
 
 
 def test_strategies_are_compared_round_by_round(tmp_path: Path) -> None:
-    """Also on sites so small that real ones would tell nothing of their held-out rows."""
+    """Also works with sites so small that real ones would withhold their validation metrics."""
     words = ["--sites", "60", "--alpha", "0.5", "--strategy", "mean", "--strategy", "median"]
     result = _run(tmp_path, 'name = "digits"\n[rounds]\nlast = 3', *words)
     assert result.exit_code == 0, result.output
     title, headings, _, *rows = result.stdout.splitlines()
-    assert title == "digits on 60 sites: accuracy on all held-out rows"
+    assert title == "digits on 60 sites: accuracy on all validation samples"
     assert headings.split() == ["after", "round", "mean", "median"]
     numbers = [[float(number) for number in row.split()] for row in rows]
     assert [row[0] for row in numbers] == [0, 1, 2, 3]
     assert numbers[0][1] == numbers[0][2] < 0.3 < numbers[3][1]
 
 
-def test_what_joining_is_worth_to_each_of_several_tables(banks: list[Data], tmp_path: Path) -> None:
+def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_path: Path) -> None:
     text = "\n".join(
         [
             'name = "loans"\n[task]\nname = "tabular"\n[task.options]\nlabel = "paid"\nclasses = ["no", "yes"]',
@@ -93,8 +93,8 @@ def test_what_joining_is_worth_to_each_of_several_tables(banks: list[Data], tmp_
     result = _run(tmp_path, text, *(word for table in tables for word in ("--data", f"table:{table}")))
     assert result.exit_code == 0, result.output
     title, headings, _, *rows = result.stdout.partition("\n\n")[2].splitlines()
-    assert title == "What joining is worth to each site: accuracy on the rows that it holds out"
-    assert headings.split() == ["site", "rows", "alone", "together", "with", "its", "own", "part", "loss", "saved"]
+    assert title == "Benefit of federation per site: accuracy on its own validation set"
+    assert headings.split() == ["site", "samples", "local", "only", "global", "personalized", "loss", "reduction"]
     found = {row.split()[0]: row.split()[1:] for row in rows}
     assert [*found][:4] == ["bank0", "bank1", "bank2", "few"]
     for bank in banks:
@@ -108,22 +108,18 @@ def test_what_joining_is_worth_to_each_of_several_tables(banks: list[Data], tmp_
 
 
 @pytest.mark.parametrize(
-    ("text", "words", "said"),
+    ("text", "words", "expected"),
     [
-        ('name = "a"', ["--sites", "4", "--strategy", "krum"], "krum needs 5 sites to bear 1 that lie"),
-        ('name = "a"', ["--sites", "9999"], "data.shards is 9999, and digits has only 1437 training images"),
+        ('name = "a"', ["--sites", "4", "--strategy", "krum"], "krum needs 5 sites to tolerate 1 "),
+        ('name = "a"', ["--sites", "9999"], "data.shards is 9999, but digits has only 1437"),
         ('name = "a"\n[task]\nname = "tabular"', [], "task.options: "),
         ('name = "A"', [], "name: "),
-        ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "only tables can be those of one site each"),
-        (
-            'name = "a"\ninitial = "m"\n[rounds]\nlast = 0',
-            [],
-            "rounds.last is 0, so nothing is trained: start the study",
-        ),
+        ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with tables"),
+        ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "rounds.last is 0"),
     ],
 )
-def test_what_can_not_be_simulated(tmp_path: Path, text: str, words: list[str], said: str) -> None:
+def test_simulate_rejects_invalid_study_or_options(tmp_path: Path, text: str, words: list[str], expected: str) -> None:
     result = _run(tmp_path, text, *words)
     assert result.exit_code == 1, result.output
     assert result.stderr.count("\n") == 1
-    assert said in result.stderr
+    assert expected in result.stderr

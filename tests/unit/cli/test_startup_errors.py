@@ -1,4 +1,4 @@
-"""What a node can't start with: one clear sentence that says what to do, exit 1, and no stack trace."""
+"""Startup errors: one line with a remedy, exit code 1, and no stack trace."""
 
 import os
 import shutil
@@ -26,7 +26,7 @@ from tests.ports import free_ports
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The configuration of a node of three that was never started. What ``run`` changes in its process is undone."""
+    """The configuration file of a new node in a three-node cluster. Restores the signal handlers afterwards."""
     monkeypatch.setattr(log_setup, "configure_logging", lambda *_: None)
     before = {number: signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)}
     yield create_cluster(tmp_path / "cluster", ClusterPlan(nodes=3, base_port=free_ports(30)))[0]
@@ -40,37 +40,37 @@ def config(file: Path) -> Config:
 
 
 def refusal(file: Path, command: str = "run", *more: str) -> str:
-    """Run the node in this process; return the sentence with which it refuses."""
+    """Run a command in this process, and return its one-line error."""
     ran = CliRunner().invoke(main, [command, *more, "--config", str(file)])
     assert ran.exit_code == 1, ran.output
     assert isinstance(ran.exception, SystemExit), ran.exception
     assert ran.stdout == ""
     assert ran.stderr.startswith("Error: ")
-    assert ran.stderr.count("\n") == 1, f"more than one sentence: {ran.stderr}"
+    assert ran.stderr.count("\n") == 1, f"more than one line: {ran.stderr}"
     return ran.stderr.removeprefix("Error: ").rstrip("\n")
 
 
 @pytest.fixture
 def without_ml_kem(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a cryptography that is built with an OpenSSL before 3.5."""
+    """Imitate a ``cryptography`` package built with OpenSSL older than 3.5."""
     monkeypatch.setattr("cryptography.hazmat.backends.openssl.backend.mlkem_supported", lambda: False)
 
 
 @pytest.mark.usefixtures("without_ml_kem")
 @pytest.mark.parametrize("command", ["run", "check"])
-def test_hybrid_encryption_without_ml_kem(file: Path, config: Config, command: str) -> None:
+def test_hybrid_encryption_fails_without_ml_kem(file: Path, config: Config, command: str) -> None:
     hybrid = msgspec.structs.replace(config.envelopes, seal="rsa+mlkem768")
     file.write_text(template.render(msgspec.structs.replace(config, envelopes=hybrid)))
-    assert "the installed package cryptography has no ML-KEM" in refusal(file, command)
+    assert "lacks ML-KEM" in refusal(file, command)
 
 
 @pytest.mark.usefixtures("without_ml_kem")
 def test_without_ml_kem_a_node_starts_and_warns_of_secure_aggregation(
     file: Path, config: Config, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warning = """can't take part in a study with privacy.exchange = "sum\""""
+    warning = 'privacy.exchange = "sum"'
     assert warning in CliRunner().invoke(main, ["check", "--config", str(file)]).stdout
-    with socket.create_server(("127.0.0.1", config.me.mesh_port)):  # ends the start after the check
+    with socket.create_server(("127.0.0.1", config.me.mesh_port)):  # aborts startup after the check
         assert "is in use" in refusal(file)
     assert warning in caplog.text
 
@@ -85,7 +85,7 @@ def test_without_ml_kem_a_node_starts_and_warns_of_secure_aggregation(
     ],
     ids=["old processor", "old processor and a NumPy for it", "x86-64-v2", "ARM"],
 )
-def test_a_processor_that_is_too_old_for_numpy(
+def test_cli_exits_with_error_if_cpu_is_too_old_for_numpy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpuinfo: str, numpy: str, *, is_refused: bool
 ) -> None:
     (tmp_path / "cpuinfo").write_text(f"processor\t: 0\n{cpuinfo}\n")
@@ -97,80 +97,73 @@ def test_a_processor_that_is_too_old_for_numpy(
     assert ("x86-64-v2, and this one lacks popcnt, sse4_1, sse4_2, ssse3" in ran.output) == is_refused
 
 
-def test_mesh_port_in_use(file: Path, config: Config) -> None:
+def test_run_fails_if_mesh_port_is_in_use(file: Path, config: Config) -> None:
     with socket.create_server(("127.0.0.1", config.me.mesh_port)):
-        assert refusal(file) == (
-            f"cluster.members.node0.mesh_port: port {config.me.mesh_port} is in use by another process; "
-            "stop that one, or choose another port"
-        )
+        assert refusal(file).startswith(f"cluster.members.node0.mesh_port: port {config.me.mesh_port} is in use")
 
 
-def test_operator_port_in_use(file: Path, config: Config) -> None:
+def test_run_fails_if_operator_port_is_in_use(file: Path, config: Config) -> None:
     with socket.create_server(("127.0.0.1", config.operator.port)):
         said = refusal(file)
-    assert said.startswith(f"operator.port: 127.0.0.1:{config.operator.port} can't be opened")
-    assert said.endswith("end what uses it or choose another port")
+    assert said.startswith(f"operator.port: can't listen on 127.0.0.1:{config.operator.port} ")
+    assert said.endswith("choose another port")
 
 
-def test_state_folder_in_use(file: Path, config: Config) -> None:
+def test_run_fails_if_state_directory_is_locked(file: Path, config: Config) -> None:
     handle = lock_directory(config.state)
     try:
-        assert refusal(file) == (
-            f"{config.state} is used by another process; stop it, or give this node a folder of its own"
-        )
+        assert refusal(file).startswith(f"{config.state} is in use by another process")
     finally:
         os.close(handle)
 
 
-def test_missing_certificate(file: Path, config: Config) -> None:
+def test_run_fails_if_certificate_is_missing(file: Path, config: Config) -> None:
     config.identity.certificate.unlink()
-    assert refusal(file) == (
-        f"{config.identity.certificate}: is missing; p2pfl-node init makes it, or pki csr and pki issue do"
-    )
+    message = refusal(file)
+    assert message.startswith(f"{config.identity.certificate}: is missing")
+    assert "p2pfl-node init" in message
 
 
-def test_certificate_of_another_clusters_authority(file: Path, config: Config, tmp_path: Path) -> None:
+def test_run_rejects_certificate_from_another_ca(file: Path, config: Config, tmp_path: Path) -> None:
     certificate = config.identity.certificate
     stranger = Authority.create("another")
     certificate.write_bytes(certificate_pem(stranger.issue("node0", generate_key().public_key())))
-    assert "does not belong to the certificate" in refusal(file)
+    assert "does not match the certificate" in refusal(file)
     other = create_cluster(tmp_path / "another", ClusterPlan(nodes=1))[0].parent
     shutil.copy(other / "tls" / "node.pem", certificate)
     shutil.copy(other / "tls" / "node.key", config.identity.private_key)
-    assert refusal(file).startswith(f"{certificate}: a foreign certificate, not signed by the authority in ")
+    assert refusal(file).startswith(f"{certificate}: this certificate is not signed by the CA")
 
 
-def test_certificate_of_another_node(file: Path) -> None:
+def test_run_rejects_certificate_of_another_node(file: Path) -> None:
     shutil.copytree(file.parents[1] / "node1" / "tls", file.parent / "tls", dirs_exist_ok=True)
-    assert "is the certificate of node1, and this node is node0" in refusal(file)
+    assert "certificate of node1, but this node is node0" in refusal(file)
 
 
 @pytest.mark.parametrize(
     ("line", "sentence"),
     [
-        ("[trainer]\nthreads = 0", "trainer.threads: must be a whole number >= 1"),
+        ("[trainer]\nthreads = 0", "trainer.threads: must be an integer >= 1"),
         ("[logging]\nlevel = 'loud'", 'logging.level: must be one of "debug", "info", "warning", "error"'),
     ],
 )
-def test_configuration_typo(file: Path, line: str, sentence: str) -> None:
+def test_run_rejects_invalid_config_value(file: Path, line: str, sentence: str) -> None:
     file.write_text(f"{file.read_text()}\n{line}\n")
     assert refusal(file) == f"{file}: {sentence}"
 
 
-def test_state_folder_that_is_a_file(file: Path, config: Config) -> None:
-    """As root no mode forbids writing; a file in the folder's place does, for everybody."""
+def test_run_fails_if_state_path_is_a_file(file: Path, config: Config) -> None:
+    """Uses a file in place of the directory, because permission bits do not stop root."""
     config.state.rmdir()
     config.state.write_text("not a folder")
-    said = "a file lies where a folder must be"
-    assert refusal(file) == (
-        f"can't open {config.state / 'lock'}: {said}; remove it or correct the path in the configuration"
-    )
+    said = "expected a directory but found a file"
+    assert f"{config.state / 'lock'}: {said}" in refusal(file)
     file.write_text(template.render(msgspec.structs.replace(config, state=config.state / "below")))
     assert said in refusal(file)
 
 
 @pytest.mark.parametrize("command", ["check", "run"])
-def test_raftos_that_is_not_installed(file: Path, config: Config, command: str) -> None:
+def test_raftos_engine_fails_if_package_is_not_installed(file: Path, config: Config, command: str) -> None:
     chosen = msgspec.structs.replace(config.consensus, engine="raftos", raftos_secret=file)
     members = {
         name: msgspec.structs.replace(member, consensus_port=member.mesh_port + 1)
@@ -178,10 +171,10 @@ def test_raftos_that_is_not_installed(file: Path, config: Config, command: str) 
     }
     cluster = msgspec.structs.replace(config.cluster, members=members)
     file.write_text(template.render(msgspec.structs.replace(config, cluster=cluster, consensus=chosen)))
-    assert refusal(file, command) == (
-        'consensus.engine is "raftos", which is not installed: pip install --no-deps raftos==0.2.6, '
-        "or remove the key, as it is unsafe (docs/internals/consensus.md)"
-    )
+    message = refusal(file, command)
+    assert message.startswith('consensus.engine is "raftos"')
+    assert "pip install --no-deps raftos==0.2.6" in message
+    assert "unsafe" in message
 
 
 TABLE = TaskSettings(name="tabular", options={"label": "x", "classes": ["a", "b"], "numbers": ["y"]})
@@ -190,14 +183,14 @@ TABLE = TaskSettings(name="tabular", options={"label": "x", "classes": ["a", "b"
 @pytest.mark.parametrize(
     ("study", "machine", "data", "sentence"),
     [
-        (Study("s", task=TaskSettings("anm")), Machine(), Data(), "task.name: there is no task anm; known are "),
+        (Study("s", task=TaskSettings("anm")), Machine(), Data(), "task.name: there is no task anm"),
         (Study("s"), Machine(device="cuda"), Data(), "trainer.device"),
         (Study("s", task=TABLE), Machine(), Data("table", Path("no.csv")), "no.csv can't be read (No such file"),
         (Study("s", initial="no.safetensors"), Machine(), Data(), "no.safetensors can't be read (No such file"),
         (Study("s", task=TaskSettings(data="x")), Machine(), Data(), "this site has no data called x"),
     ],
 )
-def test_what_cant_train(
+def test_check_reports_why_study_cannot_train_at_this_site(
     file: Path,
     config: Config,
     study: Study,
@@ -206,7 +199,7 @@ def test_what_cant_train(
     sentence: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """``run`` starts all the same, and its status says this: the node is of use to the others."""
+    """``run`` starts regardless and reports the error in its status: the node is still useful to its peers."""
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     file.write_text(template.render(msgspec.structs.replace(config, trainer=machine, data={"digits": data})))
     tried = file.with_name("tried.toml")

@@ -1,4 +1,4 @@
-"""Programs read what commands answer: each row in a line, whatever becomes of the reader."""
+"""Standard output for scripts: one line per row, and clean handling of full disks, closed pipes and encodings."""
 
 import asyncio
 import os
@@ -21,22 +21,22 @@ PROGRAM = [sys.executable, "-m", "p2pfl_node"]
 
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
-    """The folder of a node that is yet to run."""
+    """The directory of a node that has never run."""
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
 
 
 @pytest.mark.parametrize("answer", [["--help"], ["pki", "show", "--config", "node.toml"]], ids=" ".join)
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_full_disk_is_one_sentence(node: Path, answer: list[str], unbuffered: str) -> None:
+def test_stdout_on_full_disk_gives_one_line_error(node: Path, answer: list[str], unbuffered: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONUNBUFFERED": unbuffered}
     with Path("/dev/full").open("wb") as full:
         ran = subprocess.run(
             [*PROGRAM, *answer], cwd=node, env=environment, stdout=full, stderr=subprocess.PIPE, text=True, check=False
         )
-    assert (ran.returncode, ran.stderr) == (1, "Error: the answer can't be written (No space left on device)\n")
+    assert (ran.returncode, ran.stderr) == (1, "Error: cannot write to standard output (No space left on device)\n")
 
 
-def test_a_reader_that_has_seen_enough_ends_the_command_quietly() -> None:
+def test_closed_pipe_ends_command_quietly() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     try:
@@ -46,7 +46,7 @@ def test_a_reader_that_has_seen_enough_ends_the_command_quietly() -> None:
     assert (ran.returncode, ran.stderr) == (128 + 13, b"")
 
 
-def test_letters_that_the_reader_lacks_are_written_in_another_way(node: Path) -> None:
+def test_unencodable_characters_are_escaped(node: Path) -> None:
     folder = node.rename(node.with_name("Łódź"))
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONIOENCODING": "latin-1"}
     command = [*PROGRAM, "pki", "show", "--config", str(folder / "node.toml")]
@@ -55,7 +55,7 @@ def test_letters_that_the_reader_lacks_are_written_in_another_way(node: Path) ->
     assert rb"\u0141\xf3d\u017a/tls/node.pem".replace(rb"\xf3", b"\xf3") in ran.stdout
 
 
-async def test_a_row_is_one_line_however_long_its_name(node: Path) -> None:
+async def test_piped_table_row_is_not_wrapped(node: Path) -> None:
     fake, name = FakeNode(), "the-study-with-the-longest-name-that-a-study-of-this-cluster-has"[:63]
     study = msgspec.structs.replace(details().study, name=name)
     fake.details = [details(study)]
@@ -67,7 +67,7 @@ async def test_a_row_is_one_line_however_long_its_name(node: Path) -> None:
     assert "trains: round 13; not approved by node2" in row
 
 
-async def test_a_program_can_watch_the_status(node: Path) -> None:
+async def test_status_watch_streams_to_pipe(node: Path) -> None:
     async with served(FakeNode(), node / "state"):
         watching = await asyncio.create_subprocess_exec(
             *PROGRAM, "status", "--watch", "--config", str(node / "node.toml"), stdout=asyncio.subprocess.PIPE
@@ -76,7 +76,7 @@ async def test_a_program_can_watch_the_status(node: Path) -> None:
         try:
             async with asyncio.timeout(60):
                 for _ in range(2):
-                    while not (await watching.stdout.readline()).startswith(b"node0 leads."):
+                    while not (await watching.stdout.readline()).startswith(b"node0 is the leader."):
                         pass
         finally:
             watching.terminate()

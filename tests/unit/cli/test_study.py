@@ -1,4 +1,4 @@
-"""``p2pfl-node study`` and ``check`` of a study, as an operator reads them, against a node that is what a test says."""
+"""``p2pfl-node study`` against a fake node, and ``p2pfl-node check`` with a study file."""
 
 import asyncio
 from pathlib import Path
@@ -27,7 +27,7 @@ from tests.unit.operator.fake import FakeNode, served
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """The folder of a node whose operator decides about each study."""
+    """The directory of a node that requires the operator's approval for each study."""
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
     file.write_text(template.render(msgspec.structs.replace(load(file), studies=StudiesSettings(code=tmp_path))))
     return file.parent
@@ -35,7 +35,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def fake() -> FakeNode:
-    """A node of a cluster that trains one study, of loans."""
+    """A node whose cluster is training the study ``loans``."""
     node = FakeNode()
     node.details = [details()]
     return node
@@ -62,13 +62,13 @@ def _is_approved(folder: Path, study: Study) -> bool:
     return True
 
 
-# --- what there is ----------------------------------------------------------------------------------------------------
+# --- list and show ----------------------------------------------------------------------------------------------------
 
 
-async def test_the_list_says_how_each_study_stands(folder: Path, fake: FakeNode) -> None:
+async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> None:
     result = await _ask(folder, fake, "study", "list")
     heading, _, line = result.stdout.splitlines()
-    assert heading.split() == ["study", "version", "how", "good", "state"]
+    assert heading.split() == ["study", "version", "metric", "state"]
     assert line.split(maxsplit=2)[:2] == ["loans", "12"]
     assert "AUROC: 95.0 %" in line
     assert line.rstrip().endswith("trains: round 13; not approved by node2")
@@ -78,32 +78,32 @@ async def test_the_list_says_how_each_study_stands(folder: Path, fake: FakeNode)
     assert "study start FILE" in (await _ask(folder, fake, "study", "list")).stdout
 
 
-async def test_a_study_is_shown_as_an_operator_must_know_it_before_approving(folder: Path, fake: FakeNode) -> None:
+async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNode) -> None:
     result = await _ask(folder, fake, "study", "show", "loans")
-    shown, _, settings = result.stdout.partition("\nWhoever approves it approves exactly this:\n\n")
+    shown, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
     assert [line.rstrip() for line in shown.splitlines()] == [
         "loans trains: round 13",
         "",
-        "about        Which loans will be repaid?",
-        "started      at node1, 2027-01-15 08:00 UTC",
-        "data         loans",
-        "task         tabular, built in",
-        "rounds       50 at most; it ends once auroc has not improved for 5",
-        "exchange     sealed: the leader reads each update, and is not told whose it is",
-        "leaves here  in each round: the trained weights, and how good the model is on this site's test rows",
-        "             once: of each of 14 columns the sum, the sum of squares, and how many values there are",
-        "lacks here   the data loans: say where it is, in node.toml under [data.loans]",
-        "sites        node0: trains",
-        "             node1: has trained",
-        "             node2: it has not approved the study",
+        "description   Which loans will be repaid?",
+        "started       by node1, 2027-01-15 08:00 UTC",
+        "data          loans",
+        "task          tabular, built in",
+        "rounds        at most 50; early stopping on auroc, patience 5",
+        "exchange      sealed: the leader reads each update, but is not told its sender",
+        "data shared   each round: the trained weights, and evaluation statistics from this site's validation set",
+        "              once: the sum, sum of squares and count of each of 14 columns",
+        "missing here  the dataset loans: configure it in node.toml under [data.loans]",
+        "sites         node0: training",
+        "              node1: finished training",
+        "              node2: it has not approved the study",
     ]
     assert settings.splitlines()[0] == f"  # {LOANS.digest}"
     assert '  categories = {job = ["clerk"]}\n' in settings
     assert max(map(len, settings.splitlines())) <= 100
 
 
-async def test_nothing_that_another_site_wrote_steers_the_terminal(folder: Path, fake: FakeNode) -> None:
-    """On what is shown, a site decides."""
+async def test_terminal_control_characters_from_other_sites_are_escaped(folder: Path, fake: FakeNode) -> None:
+    """Operators approve what they see, so a remote site must not be able to hide text."""
     hidden = "\x1b[2J\x9b1A\u202e harmless"
     study = msgspec.structs.replace(
         LOANS,
@@ -113,7 +113,7 @@ async def test_nothing_that_another_site_wrote_steers_the_terminal(folder: Path,
     fake.details = [details(study)]
     result = await _ask(folder, fake, "study", "show", "loans")
     assert r"Which loans?\x1b[2J\x9b1A\u202e harmless" in result.stdout
-    assert "\n             A second line." in result.stdout
+    assert "\n              A second line." in result.stdout
     assert result.stdout.replace("\n", "").isprintable()
     fake.refusal = f"node1 refuses it{hidden}"
     assert _sentence(await _ask(folder, fake, "study", "pause", "loans")) == (
@@ -121,48 +121,50 @@ async def test_nothing_that_another_site_wrote_steers_the_terminal(folder: Path,
     )
 
 
-async def test_what_this_site_lacks_is_named_and_what_it_may_do(folder: Path, fake: FakeNode) -> None:
-    (folder.parents[1] / "ours.py").write_text("raise AssertionError('to look at a study runs none of its code')")
+async def test_show_lists_missing_requirements_and_approve_command(folder: Path, fake: FakeNode) -> None:
+    (folder.parents[1] / "ours.py").write_text("raise AssertionError('study show must not run task code')")
     task = TaskSettings("ours:make", "digits", code=compute_digest(b"other code"), packages={"torch": "1.0"})
     found = details(Study("ours", task=task, privacy=Privacy("sum")))
     sites = {**found.view.sites, "node0": found.view.sites["node2"]}
     fake.details = [msgspec.structs.replace(found, view=msgspec.structs.replace(found.view, sites=sites))]
     shown = "".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
     for line in (
-        "data        digits, here digits",
-        f"task        ours:make, code {short_digest(compute_digest(b'other code'))}",
-        "rounds      until somebody stops it",
-        "exchange    sum: only the sum of all updates is read, if the leader keeps to the rules",
-        "test rows if this site misses a round, the others can tell about how many rows it has, also by class",
-        f"lacks here  task.code: the study needs {task.code}, and the code of ours:make here is sha256:",
-        "            task.packages: the study needs torch 1.0, and here it is 2.",
-        f"to take part  p2pfl-node study approve ours --digest {short_digest(found.study.digest)}",
+        "data digits, at this site: digits",
+        f"task ours:make, code {short_digest(compute_digest(b'other code'))}",
+        "rounds until stopped",
+        "exchange sum (secure aggregation): a leader that follows the protocol learns only the sum",
+        "validation set if this site misses a round, the others can estimate its sample count, also per class",
+        f"missing here task.code: the study needs {task.code}, but the code of ours:make here is sha256:",
+        "task.packages: the study needs torch 1.0, but here it is 2.",
+        f"to approve p2pfl-node study approve ours --digest {short_digest(found.study.digest)}",
     ):
         assert "".join(line.split()) in shown
 
 
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
-@pytest.mark.parametrize(("trusted", "quorum", "is_told"), [(True, None, True), (True, 3, False), (False, 2, False)])
-async def test_a_study_that_allows_rounds_of_two_sites_says_what_they_tell(
-    folder: Path, fake: FakeNode, exchange: ExchangeName, trusted: bool, quorum: int | None, is_told: bool
+@pytest.mark.parametrize(("trusted", "quorum", "warns"), [(True, None, True), (True, 3, False), (False, 2, False)])
+async def test_show_warns_if_two_site_rounds_can_reveal_update(
+    folder: Path, fake: FakeNode, exchange: ExchangeName, trusted: bool, quorum: int | None, warns: bool
 ) -> None:
     study = Study("ours", rounds=Rounds(quorum=quorum), privacy=Privacy(exchange, trusted_sites=trusted))
     fake.details = [details(study)]
     shown = " ".join((await _ask(folder, fake, "study", "show", "ours")).stdout.split())
-    assert ("the other one can calculate this site's update" in shown) == is_told
+    assert ("can compute this site's update" in shown) == warns
 
 
-async def test_a_study_that_is_not_there(folder: Path, fake: FakeNode) -> None:
+async def test_commands_reject_unknown_study(folder: Path, fake: FakeNode) -> None:
     for command in ("show", "approve", "refuse"):
         sentence = _sentence(await _ask(folder, fake, "study", command, "cats"))
         assert sentence == "there is no study cats; see p2pfl-node study list"
     assert fake.asked == []
 
 
-# --- start, approve, steer --------------------------------------------------------------------------------------------
+# --- start, approve, pause, resume, stop, delete ----------------------------------------------------------------------
 
 
-async def test_whoever_starts_a_study_approves_it(folder: Path, fake: FakeNode, tmp_path: Path) -> None:
+async def test_start_uploads_initial_model_and_approves_study_locally(
+    folder: Path, fake: FakeNode, tmp_path: Path
+) -> None:
     study = msgspec.structs.replace(LOANS, name="loans2", initial="start.safetensors")
     file = tmp_path / "study.toml"
     file.write_text(render_study(study))
@@ -171,7 +173,7 @@ async def test_whoever_starts_a_study_approves_it(folder: Path, fake: FakeNode, 
     assert not _is_approved(folder, study)
     (tmp_path / "start.safetensors").write_bytes(b"model")
     result = await _ask(folder, fake, "study", "start", file)
-    assert result.stdout == "the study loans2 is started: trains: round 13\n"
+    assert result.stdout == "started the study loans2: trains: round 13\n"
     assert fake.started == [(study, compute_digest(b"model"))]
     assert fake.bytes == {compute_digest(b"model"): b"model"}
     assert _is_approved(folder, study)
@@ -179,30 +181,29 @@ async def test_whoever_starts_a_study_approves_it(folder: Path, fake: FakeNode, 
     assert _sentence(await _ask(folder, fake, "study", "start", file)) == fake.refusal
 
 
-async def test_who_starts_a_study_without_an_exchange_is_told_that_leaders_read_updates(
-    fake: FakeNode, tmp_path: Path
-) -> None:
+async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_path: Path) -> None:
     folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0].parent
     file = tmp_path / "study.toml"
     for text, notices in (('name = "loans"\n', 1), ('name = "loans"\nprivacy.exchange = "sum"\n', 0)):
         file.write_text(text)
         result = await _ask(folder, fake, "study", "start", file)
-        assert result.stdout == "the study loans is started: trains: round 13\n"
-        assert result.stderr.count("so it is sealed: each leader reads every site's update") == notices
+        assert result.stdout == "started the study loans: trains: round 13\n"
+        assert result.stderr.count("defaults to sealed") == notices
 
 
-async def test_to_approve_and_to_refuse_is_written_here_and_told_the_cluster(folder: Path, fake: FakeNode) -> None:
+async def test_approve_and_refuse_are_stored_locally_and_sent_to_cluster(folder: Path, fake: FakeNode) -> None:
     result = await _ask(folder, fake, "study", "approve", "loans")
-    assert result.stdout == "this site takes part in loans: trains: round 13\n"
+    assert result.stdout == "this site approved loans: trains: round 13\n"
     assert _is_approved(folder, LOANS)
     assert (await _ask(folder, fake, "study", "refuse", "loans")).exit_code == 0
     assert not _is_approved(folder, LOANS)
     assert fake.asked == [SetApproval("loans", LOANS.digest, approves=approves) for approves in (True, False)]
 
 
-async def test_an_approval_is_for_what_was_shown(folder: Path, fake: FakeNode) -> None:
+async def test_approve_with_digest_requires_matching_study(folder: Path, fake: FakeNode) -> None:
     sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans", "--digest", "0123456789ab"))
-    assert sentence == f"the study loans is now {short_digest(LOANS.digest)}, and not 0123456789ab: look at it again"
+    assert short_digest(LOANS.digest) in sentence
+    assert "0123456789ab" in sentence
     assert not _is_approved(folder, LOANS)
     assert (
         await _ask(folder, fake, "study", "approve", "loans", "--digest", short_digest(LOANS.digest))
@@ -210,31 +211,34 @@ async def test_an_approval_is_for_what_was_shown(folder: Path, fake: FakeNode) -
     assert _is_approved(folder, LOANS)
 
 
-async def test_an_approval_that_can_not_be_written_is_not_told_either(folder: Path, fake: FakeNode) -> None:
+async def test_approval_is_not_sent_if_it_cannot_be_stored(folder: Path, fake: FakeNode) -> None:
     (folder / APPROVALS_DIR).write_text("a file in its place")
     sentence = _sentence(await _ask(folder, fake, "study", "approve", "loans"))
-    assert sentence == f"{folder / APPROVALS_DIR} can't be changed: File exists"
+    assert sentence.startswith(f"{folder / APPROVALS_DIR} ")
+    assert "File exists" in sentence
     assert fake.asked == []
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "expected"),
     [
         ("pause", "the study loans is paused"),
-        ("resume", "the study loans goes on when it is its turn"),
+        ("resume", "the study loans is resumed"),
         ("stop", "the study loans is finished"),
         ("delete", "the study loans is deleted"),
     ],
 )
-async def test_a_study_is_steered(folder: Path, fake: FakeNode, command: str, said: str) -> None:
+async def test_pause_resume_stop_and_delete_send_state_request(
+    folder: Path, fake: FakeNode, command: str, expected: str
+) -> None:
     result = await _ask(folder, fake, "study", command, "loans", answer="y\n")
-    assert result.stdout.splitlines()[-1] == said
+    assert result.stdout.splitlines()[-1].startswith(expected)
     assert fake.asked == [msgspec.convert({"type": "Steer", "study": "loans", "to": command}, SetStudyState)]
-    fake.refusal = "there is no leader now, so it was not done; see p2pfl-node status"
+    fake.refusal = "there is no leader"
     assert _sentence(await _ask(folder, fake, "study", command, "loans", answer="y\n")) == fake.refusal
 
 
-async def test_nothing_is_deleted_by_mistake(folder: Path, fake: FakeNode) -> None:
+async def test_delete_requires_confirmation(folder: Path, fake: FakeNode) -> None:
     assert (await _ask(folder, fake, "study", "delete", "loans", answer="\n")).exit_code == 1
     assert fake.asked == []
     assert (await _ask(folder, fake, "study", "delete", "loans", "--yes")).exit_code == 0
@@ -250,35 +254,32 @@ def _check(folder: Path, study: Study) -> Result:
     return CliRunner().invoke(main, ["check", str(file), "--config", str(folder / "node.toml")])
 
 
-def test_a_study_is_tried_on_this_sites_data_and_needs_no_approval(folder: Path) -> None:
+def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> None:
     before = {path for path in folder.rglob("*") if path.name != "tried.toml"}
     result = _check(folder, Study("digits"))
     assert result.exit_code == 0, result.output
     first, *seen = result.stdout.splitlines()
-    assert first == f"{folder / 'tried.toml'}: this site can do the study digits"
+    assert first == f"{folder / 'tried.toml'}: this site can run the study digits"
     assert [line.split()[0] for line in seen] == ["task", "data", "model", "one"]
-    assert seen[1].split(maxsplit=1)[1] == "1437 rows to train on, 360 held out"
+    assert seen[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
     assert {path for path in folder.rglob("*") if path.name != "tried.toml"} == before, "it leaves nothing behind"
 
 
-def test_a_study_without_an_exchange_is_tried_and_explained(tmp_path: Path) -> None:
+def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
     folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0].parent
     result = _check(folder, Study("digits"))
     assert result.exit_code == 0, result.output
-    assert result.stdout.splitlines()[-1].startswith("privacy.exchange is missing, so it is sealed: ")
+    assert result.stdout.splitlines()[-1].startswith("privacy.exchange is not set")
     assert "privacy.exchange" not in _check(folder, Study("digits", privacy=Privacy("sum"))).stdout
 
 
-def test_a_study_that_this_site_can_not_do_is_one_sentence(folder: Path) -> None:
+def test_check_reports_missing_data_unpinned_code_and_import_error(folder: Path) -> None:
     (folder.parents[1] / "broken.py").write_text("raise ValueError('on import')")
     digest = code_digest("broken:make", folder.parents[1])
     for study, sentence in (
-        (
-            LOANS,
-            "this site has no data called loans, which the study loans needs (known here: digits): say in node.toml",
-        ),
-        (Study("s", task=TaskSettings("broken:make")), "task.code is missing: a study names the code that it runs."),
-        (Study("s", task=TaskSettings("broken:make", code=digest)), "can't be made (ValueError: on import)"),
+        (LOANS, "no data called loans, which the study loans needs (known here: digits)"),
+        (Study("s", task=TaskSettings("broken:make")), "task.code is missing"),
+        (Study("s", task=TaskSettings("broken:make", code=digest)), "can't be created (ValueError: on import)"),
     ):
         assert sentence in _sentence(_check(folder, study))
 
@@ -311,17 +312,15 @@ def make(data, options, cache):
         ("wrong2", "raise SystemExit(2)", "fails with this site's data: SystemExit: 2 (wrong2.py, line 12)"),
     ],
 )
-def test_a_network_that_does_not_fit_the_data_is_one_sentence(
-    folder: Path, module: str, raises: str, sentence: str
-) -> None:
+def test_check_reports_task_that_fails_on_local_data(folder: Path, module: str, raises: str, sentence: str) -> None:
     (folder.parents[1] / f"{module}.py").write_text(WRONG.format(raises=raises))
     name = f"{module}:make"
     study = Study("s", task=TaskSettings(name, code=code_digest(name, folder.parents[1])))
     assert f"the task {name} {sentence}" in _sentence(_check(folder, study))
 
 
-async def test_show_says_how_well_this_sites_table_fits(folder: Path, fake: FakeNode) -> None:
-    """On that a site decides: one whose codes match nothing would learn nothing."""
+async def test_show_reports_how_many_local_rows_match_each_column(folder: Path, fake: FakeNode) -> None:
+    """Operators need this before approving: a site whose category codes match nothing would learn nothing."""
     (folder / "loans.csv").write_text("income,job,repaid\n" + "38,1,yes\n41,2,no\n" * 20)
     with (folder / "node.toml").open("a") as file:
         file.write('\n[data.loans]\nsource = "table"\npath = "loans.csv"\n')

@@ -1,4 +1,4 @@
-"""docs/configuration.md has every key of both files with its default and its choices, and no other."""
+"""docs/configuration.md lists exactly the keys of node.toml and of a study file, with their defaults and choices."""
 
 import re
 import tomllib
@@ -16,7 +16,7 @@ ROW = re.compile(r"\| `(\w+)` \| (.*?) ?\| (.*)")
 
 
 def _documented(title: str) -> dict[str, tuple[str, str]]:
-    """Return what the columns "Default" and "Meaning" say, by key, below one of the page's titles."""
+    """Return the "Default" and "Meaning" columns of one section of the page, by key."""
     found, table = {}, ""
     for line in PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0].splitlines():
         if heading := re.fullmatch(r"### `\[(.*)\]`", line):
@@ -27,7 +27,7 @@ def _documented(title: str) -> dict[str, tuple[str, str]]:
 
 
 def _keys(kind: type[msgspec.Struct], table: str = "") -> dict[str, tuple[Any, tuple[Any, ...]]]:
-    """Return each key's default (``msgspec.NODEFAULT`` if it must be given), and its values if there is a choice."""
+    """Return each key's default (``msgspec.NODEFAULT`` if it is required) and its allowed values, if enumerated."""
     found: dict[str, tuple[Any, tuple[Any, ...]]] = {}
     for field in msgspec.structs.fields(kind):
         name = f"{table}{field.name}"
@@ -46,7 +46,7 @@ def _is_table(kind: Any) -> bool:
 
 
 @pytest.mark.parametrize(("title", "kind"), [("node.toml", Config), ("A study file", Study)])
-def test_every_key_with_its_default_and_choices(title: str, kind: type[msgspec.Struct]) -> None:
+def test_docs_list_every_key_with_its_default_and_choices(title: str, kind: type[msgspec.Struct]) -> None:
     documented, keys = _documented(title), _keys(kind)
     assert documented.keys() == keys.keys()
     for key, (default, choices) in keys.items():

@@ -1,4 +1,4 @@
-"""A configuration read again: live keys apply, all others are named and wait for a restart."""
+"""Configuration reload: reloadable keys are applied, and other changed keys are reported as needing a restart."""
 
 from pathlib import Path
 
@@ -16,13 +16,13 @@ def _config(folder: Path, more: str = "", whole: str = WHOLE) -> Config:
     return load(file)
 
 
-def test_the_same_file_changes_nothing(tmp_path: Path) -> None:
+def test_reload_of_unchanged_file_changes_nothing(tmp_path: Path) -> None:
     config = _config(tmp_path)
     found = merge_reloadable(config, _config(tmp_path))
     assert (found.config, found.applied, found.needs_restart) == (config, [], [])
 
 
-def test_live_keys_apply_and_the_others_wait(tmp_path: Path) -> None:
+def test_reload_applies_reloadable_keys_and_lists_keys_needing_restart(tmp_path: Path) -> None:
     old = _config(tmp_path)
     more = """
 [trainer]
@@ -42,11 +42,11 @@ accept = "all"
     assert found.needs_restart == ["cluster.members", *waiting]
     assert found.config.trainer == Machine(hours=("22:00-06:00", "Sat 00:00-24:00"))
     assert (found.config.cluster, found.config.consensus) == (old.cluster, old.consensus)
-    # What waits is named at each reload, until the node starts again.
+    # Pending keys are reported on every reload until the node restarts.
     assert merge_reloadable(found.config, _config(tmp_path, more)).needs_restart == waiting
 
 
-def test_every_live_key_is_one(tmp_path: Path) -> None:
+def test_every_reloadable_key_exists_in_config(tmp_path: Path) -> None:
     config = _config(tmp_path)
     for section, keys in RELOADABLE_KEYS.items():
         assert keys <= {field.name for field in msgspec.structs.fields(getattr(config, section))}

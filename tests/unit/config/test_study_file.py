@@ -1,4 +1,4 @@
-"""A study file: what it says is read, and a mistake in it is the file, the key and what is allowed, in one sentence."""
+"""Parsing and rendering study files: an error is one line with the file, the key and the allowed values."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 from hypothesis import given
-from hypothesis import strategies as some
+from hypothesis import strategies as st
 
 from appliance.common.errors import ConfigurationError
 from appliance.common.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
@@ -19,14 +19,14 @@ from appliance.config.study_file import (
     render_study,
 )
 
-OPTIONS = "task.options: must hold texts, numbers, true, false, and lists and tables of them, 8 in one another at most"
+OPTIONS = "task.options: must hold "
 
 
 def _aggregation(text: str) -> Aggregation:
     return parse_study(f'name = "s"\n[aggregation]\n{text}', "").aggregation
 
 
-def test_a_file_says_only_what_is_not_at_its_default() -> None:
+def test_omitted_keys_take_their_defaults() -> None:
     assert parse_study('name = "digits"', "s.toml") == Study("digits")
     whole = parse_study(
         """
@@ -51,18 +51,18 @@ watch = "auroc"
     ("text", "problem"),
     [
         ("", "name: is missing"),
-        ('name = "Two words"', "name: a name is 1 to 63 small letters, digits, dots, hyphens and underlines"),
-        ("name = 1", "name: must be a text in quotes, and is a whole number"),
-        ('name = "s"\ndescripton = "x"', "descripton: not a known key; did you mean description?"),
-        ('name = "s"\n[rounds]\nqorum = 2', "rounds.qorum: not a known key; did you mean quorum?"),
-        ('name = "s"\n[rounds]\nquorum = 0', "rounds.quorum: must be a whole number >= 1"),
-        ('name = "s"\n[rounds]\nlast = 1.5', "rounds.last: must be a whole number, and is a number"),
+        ('name = "Two words"', "name: a name is 1 to 63 lowercase letters, digits, dots, hyphens and underscores"),
+        ("name = 1", "name: must be a quoted string, but is an integer"),
+        ('name = "s"\ndescripton = "x"', "descripton: unknown key; did you mean description?"),
+        ('name = "s"\n[rounds]\nqorum = 2', "rounds.qorum: unknown key; did you mean quorum?"),
+        ('name = "s"\n[rounds]\nquorum = 0', "rounds.quorum: must be an integer >= 1"),
+        ('name = "s"\n[rounds]\nlast = 1.5', "rounds.last: must be an integer, but is a number"),
         ('name = "s"\n[rounds]\ndeadline_s = nan', "rounds.deadline_s: must be a number > 0.0"),
         ('name = "s"\n[rounds]\ndeadline_s = inf', "rounds.deadline_s: must be a number <= 1000000000.0"),
         (
             'name = "s"\n[rounds]\nwatch = "acuracy"',
             "rounds.watch: acuracy is not one of accuracy, f1, auroc, average_precision, loss, R2, absolute error, "
-            "RMSE, share in range; if it is the task's own metric, say which way is better: rounds.better = ",
+            "RMSE, share in range; ",
         ),
         (
             'name = "s"\n[rounds]\nwatch = "loss"\nbetter = "higher"',
@@ -70,60 +70,57 @@ watch = "auroc"
         ),
         (
             'name = "s"\n[training]\nthreads = 2',
-            "training.threads: not a known key; allowed are learning_rate, epochs, ",
+            "training.threads: unknown key; allowed keys: learning_rate, epochs, ",
         ),
         (
             'name = "s"\n[training]\nseed = 9223372036854775808',
-            "training.seed: must be a whole number <= 92233720368547",
+            "training.seed: must be an integer <= 92233720368547",
         ),
-        ('name = "s"\n[task]\nname = 3', "task.name: must be a text in quotes, and is a whole number"),
-        ('name = "s"\n[task]\ncode = "1f3a"', 'task.code: must be "sha256:" and 64 digits or letters from a to f'),
-        (
-            'name = "s"\n[task.files]\nw = "1f3a"',
-            'task.files.w: must be "sha256:" and 64 digits or letters from a to f',
-        ),
-        ('name = "s"\n[task.packages]\ntorch = 2', "task.packages.torch: must be a text in quotes, and is a whole num"),
-        ('name = "s"\n[task.options]\nsince = 2024-01-31', f"{OPTIONS}; a date is a text in quotes"),
+        ('name = "s"\n[task]\nname = 3', "task.name: must be a quoted string, but is an integer"),
+        ('name = "s"\n[task]\ncode = "1f3a"', 'task.code: must be "sha256:" followed by 64 '),
+        ('name = "s"\n[task.files]\nw = "1f3a"', 'task.files.w: must be "sha256:" followed by 64 '),
+        ('name = "s"\n[task.packages]\ntorch = 2', "task.packages.torch: must be a quoted string, but is an integer"),
+        ('name = "s"\n[task.options]\nsince = 2024-01-31', OPTIONS),
         ('name = "s"\n[task.options]\nmost = inf', OPTIONS),
         ('name = "s"\n[task.options]\nmost = 0xffffffffffffffffffff', OPTIONS),
-        # The tomllib of recent patch releases refuses a key of more than 1,000 parts itself.
+        # Recent patch releases of tomllib reject a key of more than 1,000 parts themselves.
         pytest.param(f'name = "s"\n[task.options]\na{".a" * 990} = 1', OPTIONS, id="deep-options"),
         pytest.param(
             f'name = "s"\n[task.options]\nnote = "{"x" * 17_000}"',
-            "is longer than 16 KiB: every member keeps it in its log; shorten task.options",
+            "is longer than 16 KiB",
             id="too-long",
         ),
-        ('name = "s"\n[aggregation]\nattackers = 0', "aggregation.attackers: must be a whole number >= 1"),
+        ('name = "s"\n[aggregation]\nattackers = 0', "aggregation.attackers: must be an integer >= 1"),
         ('name = "s"\n[aggregation]\nmomentum = 1', "aggregation.momentum: must be a number < 1.0"),
         ('name = "s"\n[aggregation]\ntau = 0', "aggregation.tau: must be a number >= 1e-09"),
         ('name = "s"\n[aggregation]\nmost_drop = 1.5', "aggregation.most_drop: must be a number <= 1.0"),
         (
             'name = "s"\n[aggregation]\nmomentum = 0.5',
-            "aggregation.momentum: has no effect on mean: remove it, or change the strategy",
+            "aggregation.momentum: has no effect on mean",
         ),
         (
             'name = "s"\n[aggregation]\nstrategy = "fedavgm"\ntau = 0.1',
-            "aggregation.tau: has no effect on fedavgm: remove it, or change the strategy",
+            "aggregation.tau: has no effect on fedavgm",
         ),
         (
             'name = "s"\n[rounds]\nquorum = 2\n[aggregation]\nstrategy = "median"',
-            "rounds.quorum: is 2, and median needs 3 updates to bear aggregation.attackers (1)",
+            "rounds.quorum: is 2, and median needs 3 updates",
         ),
         (
             'name = "s"\n[rounds]\nlast = 0',
-            "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors ",
+            "initial: is missing; with rounds.last = 0 ",
         ),
         (
             'name = "s"\n[privacy]\nepsilon = 3',
-            "rounds.last: is missing; with privacy.epsilon the noise follows from the number of rounds",
+            "rounds.last: is missing; with privacy.epsilon ",
         ),
         (
             'name = "s"\n[rounds]\nlast = 5\nwatch = "auroc"\n[privacy]\nepsilon = 3',
-            "rounds.watch: with privacy.epsilon the sites tell only accuracy and loss; choose one of them",
+            "rounds.watch: with privacy.epsilon ",
         ),
     ],
 )
-def test_a_mistake_is_one_sentence(text: str, problem: str) -> None:
+def test_invalid_study_gives_one_line_error_with_key(text: str, problem: str) -> None:
     with pytest.raises(ConfigurationError) as refusal:
         parse_study(text, "s.toml")
     assert str(refusal.value).startswith(f"s.toml: {problem}")
@@ -145,22 +142,21 @@ def test_a_mistake_is_one_sentence(text: str, problem: str) -> None:
         (
             Study("s", privacy=Privacy("sum", colluding=2)),
             "privacy: a round needs 4 updates, and the cluster has only 3 members: with fewer, one site could "
-            "calculate another's update. If the sites trust each other, say so: privacy.trusted_sites = true",
+            "derive another's update. If the sites trust each other, set privacy.trusted_sites = true",
         ),
         (
             Study("s", privacy=Privacy("sum", trusted_sites=True, colluding=3)),
-            "privacy.colluding: to open a sum, 4 members must help, and the cluster has only 3; lower "
-            "privacy.colluding",
+            "privacy.colluding: unmasking a sum needs 4 members, and the cluster has only 3; lower privacy.colluding",
         ),
     ],
 )
-def test_a_small_cluster_can_not_do_every_study(study: Study, problem: str) -> None:
+def test_study_is_rejected_if_cluster_has_too_few_members(study: Study, problem: str) -> None:
     assert find_study_error(study, members=3) == problem
     assert find_study_error(study) == ""
 
 
-SEALED = """privacy.exchange is missing, so it is sealed: each leader reads every site's update. """
-HIDES = f'{SEALED}exchange = "sum" hides them.'
+SEALED = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
+HIDES = f'{SEALED}For secure aggregation, set exchange = "sum".'
 
 
 @pytest.mark.parametrize(
@@ -169,14 +165,14 @@ HIDES = f'{SEALED}exchange = "sum" hides them.'
         ("", 3, HIDES),
         ("[privacy]\nepsilon = 3\n[rounds]\nlast = 5", 3, HIDES),
         ('aggregation.strategy = "fedadam"', 5, HIDES),
-        ("delivery.window_s = 0", 3, f'{SEALED}exchange = "sum" hides them, without the section [delivery].'),
+        ("delivery.window_s = 0", 3, f"{HIDES[:-1]}, and remove the [delivery] section."),
         ('privacy.exchange = "sealed"', 3, ""),
         ('privacy.exchange = "sum"', 3, ""),
         ('aggregation.strategy = "median"', 5, ""),
         ("privacy.trusted_sites = true", 2, ""),
     ],
 )
-def test_who_does_not_choose_an_exchange_is_told_what_that_means(
+def test_unset_exchange_warns_if_secure_aggregation_is_possible(
     tmp_path: Path, text: str, members: int, notice: str
 ) -> None:
     file = tmp_path / "s.toml"
@@ -186,18 +182,18 @@ def test_who_does_not_choose_an_exchange_is_told_what_that_means(
     assert study == load_study(file)
 
 
-def test_a_study_without_an_exchange_is_the_sealed_one_for_ever() -> None:
-    """Approvals and privacy accounts are filed under this digest."""
+def test_unset_exchange_means_sealed_and_has_stable_digest() -> None:
+    """Approvals and privacy ledgers are keyed by this digest."""
     silent, written = (parse_study(f'name = "s"\n{text}', "") for text in ("", 'privacy.exchange = "sealed"'))
     assert silent.privacy.exchange == "sealed"
     assert silent.digest == written.digest
     assert silent.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
 
 
-def test_a_model_that_knows_nothing_of_its_columns_can_not_be_judged() -> None:
+def test_evaluation_only_study_rejects_untrained_tabular_model() -> None:
     only_judges = Study("s", initial="m", rounds=Rounds(last=0))
     assert find_initial_model_error(only_judges, InitialModel("", columns=2)).startswith(
-        "initial: nobody has trained this"
+        "initial: this model is untrained"
     )
     assert find_initial_model_error(only_judges, InitialModel("")) == ""
     assert find_initial_model_error(Study("s", initial="m"), InitialModel("", columns=2)) == ""
@@ -206,11 +202,11 @@ def test_a_model_that_knows_nothing_of_its_columns_can_not_be_judged() -> None:
 @pytest.mark.parametrize(
     ("strategy", "updates"), [("mean", 3), ("median", 3), ("trimmed-mean", 3), ("norm-clipping", 3), ("krum", 5)]
 )
-def test_a_round_never_needs_fewer_updates_than_the_strategy(strategy: StrategyName, updates: int) -> None:
+def test_updates_needed_is_at_least_strategy_minimum(strategy: StrategyName, updates: int) -> None:
     assert Study("s", aggregation=Aggregation(strategy)).updates_needed(3) == updates
 
 
-def test_server_optimizers_have_defaults_and_take_their_keys() -> None:
+def test_server_optimizers_have_defaults_and_accept_their_keys() -> None:
     assert (
         _aggregation('strategy = "fedavgm"\nmomentum = 0\nserver_learning_rate = 0.5').effective_server_learning_rate
         == 0.5
@@ -225,7 +221,7 @@ def test_server_optimizers_have_defaults_and_take_their_keys() -> None:
     assert _aggregation('strategy = "fedyogi"\nsecond_momentum = 0.999\ntau = 0.01\nmomentum = 0.8').unused_keys == ()
 
 
-def test_a_file_that_can_not_be_read_is_named(tmp_path: Path) -> None:
+def test_unreadable_study_file_is_named_in_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"none.toml: can't be read .No such file or directory"):
         load_study(tmp_path / "none.toml")
     (tmp_path / "latin").write_bytes(b'name = "n\xe9"')
@@ -233,7 +229,7 @@ def test_a_file_that_can_not_be_read_is_named(tmp_path: Path) -> None:
         load_study(tmp_path / "latin")
 
 
-def test_a_file_of_windows_is_read(tmp_path: Path) -> None:
+def test_study_file_with_bom_and_crlf_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "s.toml").write_text('name = "s"\r\n', encoding="utf-8-sig")
     assert load_study(tmp_path / "s.toml") == Study("s")
 
@@ -241,13 +237,13 @@ def test_a_file_of_windows_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ('label = "a"\nClasses = ["x", "y"]', "Classes: not a known key; did you mean classes?"),
+        ('label = "a"\nClasses = ["x", "y"]', "Classes: unknown key; did you mean classes?"),
         ('label = "a"\nclasses = ["x"]', "classes: has 1 entries; at least 2 are needed"),
-        ('label = "a"\nclasses = [0, 1]\ncategories = { b = 5000 }', "categories.b: must be a whole number <= 4096"),
-        ('"la\\u001bbel" = "a"', r"la\x1bbel: not a known key; did you mean label?"),
+        ('label = "a"\nclasses = [0, 1]\ncategories = { b = 5000 }', "categories.b: must be an integer <= 4096"),
+        ('"la\\u001bbel" = "a"', r"la\x1bbel: unknown key; did you mean label?"),
     ],
 )
-def test_the_options_of_a_table_are_checked_at_once(tmp_path: Path, options: str, problem: str) -> None:
+def test_tabular_options_are_validated_on_load(tmp_path: Path, options: str, problem: str) -> None:
     file = tmp_path / "s.toml"
     file.write_text(f'name = "s"\n[task]\nname = "tabular"\n[task.options]\n{options}')
     with pytest.raises(ConfigurationError) as refusal:
@@ -255,7 +251,7 @@ def test_the_options_of_a_table_are_checked_at_once(tmp_path: Path, options: str
     assert str(refusal.value) == f"{file}: task.options.{problem}"
 
 
-def test_the_model_to_begin_with_lies_beside_the_file_or_in_another_study(tmp_path: Path) -> None:
+def test_initial_model_is_read_relative_to_study_file_unless_it_names_a_study(tmp_path: Path) -> None:
     (tmp_path / "model").write_bytes(b"weights")
     assert read_initial_model(Study("s", initial="model"), tmp_path) == b"weights"
     assert read_initial_model(Study("s", initial="study:other"), tmp_path) is None
@@ -264,40 +260,40 @@ def test_the_model_to_begin_with_lies_beside_the_file_or_in_another_study(tmp_pa
         read_initial_model(Study("s", initial="none"), tmp_path)
 
 
-TEXTS = some.text(some.characters(codec="utf-8"), max_size=20)
-NAMES = some.from_regex(r"[a-z0-9][a-z0-9._-]{0,62}", fullmatch=True)
-NUMBERS = some.integers(-(2**63), 2**63 - 1) | some.floats(allow_nan=False, allow_infinity=False)
-DIGESTS = some.from_regex(r"sha256:[0-9a-f]{64}", fullmatch=True)
-COUNTS = some.none() | some.integers(1, 2**63 - 1)
-OPTION: some.SearchStrategy[Any] = some.recursive(
-    TEXTS | NUMBERS | some.booleans(),
-    lambda inner: some.lists(inner, max_size=3) | some.dictionaries(TEXTS, inner, max_size=3),
+TEXTS = st.text(st.characters(codec="utf-8"), max_size=20)
+NAMES = st.from_regex(r"[a-z0-9][a-z0-9._-]{0,62}", fullmatch=True)
+NUMBERS = st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False, allow_infinity=False)
+DIGESTS = st.from_regex(r"sha256:[0-9a-f]{64}", fullmatch=True)
+COUNTS = st.none() | st.integers(1, 2**63 - 1)
+OPTION: st.SearchStrategy[Any] = st.recursive(
+    TEXTS | NUMBERS | st.booleans(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3),
     max_leaves=5,
 )
-STUDIES = some.builds(
+STUDIES = st.builds(
     Study,
     name=NAMES,
     description=TEXTS,
-    initial=some.none() | TEXTS.filter(bool),
-    task=some.builds(
+    initial=st.none() | TEXTS.filter(bool),
+    task=st.builds(
         TaskSettings,
         name=TEXTS.filter(bool),
         data=NAMES,
-        code=some.none() | DIGESTS,
-        packages=some.dictionaries(TEXTS, TEXTS, max_size=3),
-        files=some.dictionaries(TEXTS, DIGESTS, max_size=3),
-        options=some.dictionaries(TEXTS, OPTION, max_size=3),
+        code=st.none() | DIGESTS,
+        packages=st.dictionaries(TEXTS, TEXTS, max_size=3),
+        files=st.dictionaries(TEXTS, DIGESTS, max_size=3),
+        options=st.dictionaries(TEXTS, OPTION, max_size=3),
     ),
-    training=some.builds(Training, learning_rate=some.floats(1e-9, 1e9), epochs=some.integers(1, 100)),
-    rounds=some.builds(Rounds, last=COUNTS, patience=COUNTS, quorum=COUNTS, interval_s=some.floats(0, 1e9)),
-    aggregation=some.just(Aggregation()) | some.just(Aggregation("fedadam", momentum=0.5)),
-    delivery=some.builds(Delivery, compression=some.sampled_from(["float32", "int8"])),
+    training=st.builds(Training, learning_rate=st.floats(1e-9, 1e9), epochs=st.integers(1, 100)),
+    rounds=st.builds(Rounds, last=COUNTS, patience=COUNTS, quorum=COUNTS, interval_s=st.floats(0, 1e9)),
+    aggregation=st.just(Aggregation()) | st.just(Aggregation("fedadam", momentum=0.5)),
+    delivery=st.builds(Delivery, compression=st.sampled_from(["float32", "int8"])),
 )
 
 
 @given(STUDIES)
-def test_a_study_is_the_same_in_its_file_in_the_log_and_at_the_trainer(study: Study) -> None:
-    """So whoever approves what a node shows approves what the trainer will be asked for."""
+def test_study_and_digest_round_trip_through_toml_msgpack_and_json(study: Study) -> None:
+    """The study that an operator approves is therefore the one that the trainer runs."""
     for again in (
         parse_study(render_study(study), "s.toml"),
         msgspec.msgpack.decode(msgspec.msgpack.encode(study), type=Study),

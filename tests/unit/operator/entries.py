@@ -1,4 +1,4 @@
-"""Entries of the lineage as the operator API shows them."""
+"""Lineage entries and study details as the operator API returns them."""
 
 import msgspec
 
@@ -11,7 +11,7 @@ from appliance.operator.views import LineageEntry, ModelView, SiteView, StudyDet
 
 
 def entry(version: int, accuracy: float | None = None, loss: float = 1.0, **changes: object) -> LineageEntry:
-    """Return the entry of a version, on the one before; judged if it has an accuracy."""
+    """Return the entry of a version, based on the previous one. It is evaluated if ``accuracy`` is given."""
     made = LineageEntry(
         study="digits",
         version=version,

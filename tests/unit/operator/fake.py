@@ -1,4 +1,4 @@
-"""A node that is what a test says, served by the real operator API on a real socket."""
+"""A fake node, served by the real operator API on a real socket."""
 
 import contextlib
 import os
@@ -82,7 +82,7 @@ ALONE = diagnose(
 
 
 class FakeNode:
-    """What the API asks of a node, answered from fields."""
+    """The operator API's backend, with canned responses in its attributes."""
 
     def __init__(self) -> None:
         self.state = STATUS
@@ -94,11 +94,11 @@ class FakeNode:
         self.asked_to_resign = 0
         self.membership = MembersView({"node0": Member("10.0.0.1")}, {"node1": Member("10.0.0.2", 7010, 7011)})
         self.refusal = ""
-        """Why the leader, or the node itself, does not do what it is asked for."""
+        """If not empty, the error with which requests are rejected."""
         self.started: list[tuple[Study, Digest | None]] = []
         self.asked: list[Request] = []
         self.given: list[bytes] = []
-        self.events = [EventView(1.0, "node0 leads term 1"), EventView(2.0, "node1 has the study digits pause")]
+        self.events = [EventView(1.0, "node0 leads term 1"), EventView(2.0, "node1 pauses the study digits")]
 
     def status(self) -> Status:
         return self.state
@@ -159,7 +159,7 @@ class FakeNode:
         for each in self.entries:
             if which in {str(each.version), each.digest} and each.digest in self.bytes:
                 return each.digest, self.bytes[each.digest]
-        raise OperatorError(f"the bytes of {which} are not on this node")
+        raise OperatorError(f"version {which} is not stored on this node")
 
     async def evidence(self, study: StudyName) -> bytes:
         self._may_refuse()
@@ -194,7 +194,7 @@ class FakeNode:
 
 @contextlib.asynccontextmanager
 async def served(node: FakeNode, state: Path, metrics: str | None = None) -> AsyncIterator[int]:
-    """Serve a fake node with this state folder; yields the port on loopback."""
+    """Serve a fake node with this state directory, and yield its loopback port."""
     os.makedirs(state, exist_ok=True)
     settings = Operator(port=free_ports(), metrics=metrics)
     async with operator_api(settings, state) as api:

@@ -1,4 +1,4 @@
-"""Who may operate a node, as the system enforces it: root and the service's group, and nobody else."""
+"""Access control by file permissions: only root and the service's group may operate a node."""
 
 import asyncio
 import grp
@@ -17,12 +17,12 @@ from tests.unit.operator.fake import FakeNode, served
 
 GROUP, USER = 1, 4242
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="to become another user takes root")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching to another user requires root")
 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder that others may pass through, as /var/lib is one; pytest's own are closed to them."""
+    """A directory that other users can traverse, like /var/lib; pytest's own directories are private."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o711)
@@ -30,7 +30,7 @@ def folder() -> Iterator[Path]:
 
 
 def _as_user(groups: list[int], deed: Callable[[], str]) -> str:
-    """Return what a deed says that is done by another user, in these groups."""
+    """Run ``action`` as another user in these groups, and return its result or its error."""
     reading, writing = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # The child starts no thread and needs no lock.
@@ -52,8 +52,8 @@ def _as_user(groups: list[int], deed: Callable[[], str]) -> str:
     return said
 
 
-async def test_the_group_may_operate_the_node_and_read_nothing_else(folder: Path) -> None:
-    """The state folder as the package makes it: mode 0710, and the socket has its group."""
+async def test_only_service_group_can_use_socket_and_it_cannot_read_state(folder: Path) -> None:
+    """Uses the state directory as the package creates it: mode 0710, with the socket in the same group."""
     state = folder / "state"
     async with served(FakeNode(), state):
         (state / "models").mkdir(mode=0o700)
@@ -70,21 +70,21 @@ async def test_the_group_may_operate_the_node_and_read_nothing_else(folder: Path
         assert await asyncio.to_thread(_as_user, [GROUP], look) == "node0"
         group = grp.getgrgid(GROUP).gr_name
         assert await asyncio.to_thread(_as_user, [], look) == (
-            f"refused: you may not operate the node of {state}: "
+            f"refused: permission denied for the node at {state}: "
             f"run it with sudo, or join the group {group} and log in again"
         )
-        # A folder that somebody opened to all: then the socket's own mode counts.
+        # If the directory is world-accessible, the socket's own mode applies.
         state.chmod(0o755)
-        assert "you may not operate the node" in await asyncio.to_thread(_as_user, [], look)
+        assert "permission denied" in await asyncio.to_thread(_as_user, [], look)
 
 
-def test_a_configuration_that_is_not_for_everybody(folder: Path) -> None:
+def test_unreadable_config_error_names_group_to_join(folder: Path) -> None:
     file = folder / "etc" / "node.toml"
     file.parent.mkdir()
     file.touch()
     os.chown(file.parent, 0, GROUP)
     file.parent.chmod(0o750)
     assert _as_user([], lambda: str(load(file))) == (
-        f"refused: {file}: you may not read it: "
+        f"refused: {file}: permission denied: "
         f"run it with sudo, or join the group {grp.getgrgid(GROUP).gr_name} and log in again"
     )

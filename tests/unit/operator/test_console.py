@@ -1,4 +1,4 @@
-"""The stream of events behind the console: quick for those who read, and free of charge where somebody doesn't."""
+"""The console's event stream: prompt updates, with a bounded cost for many or slow clients."""
 
 import asyncio
 import contextlib
@@ -25,12 +25,12 @@ async def _reading(port: int) -> AsyncIterator[aiohttp.ClientResponse]:
 
 
 async def _next(answer: aiohttp.ClientResponse) -> tuple[str, Any]:
-    """Return an event's name and what it says."""
+    """Return the next event's name and data."""
     name, data = (await answer.content.readuntil(b"\n\n")).decode().splitlines()[:2]
     return name.removeprefix("event: "), json.loads(data.removeprefix("data: "))
 
 
-async def test_a_viewer_gets_all_that_a_page_needs_and_then_what_is_new(tmp_path: Path) -> None:
+async def test_stream_sends_full_state_then_only_changes(tmp_path: Path) -> None:
     node = FakeNode()
     async with served(node, tmp_path) as port, _reading(port) as answer:
         assert answer.content_type == "text/event-stream"
@@ -44,19 +44,19 @@ async def test_a_viewer_gets_all_that_a_page_needs_and_then_what_is_new(tmp_path
         node.entries = [entry(0, 0.9), entry(1, 0.95), entry(2)]
         assert STATUS.model is not None
         node.state = msgspec.structs.replace(STATUS, model=msgspec.structs.replace(STATUS.model, version=7))
-        async with asyncio.timeout(1.0):  # far less than the silence after which it speaks anyway
+        async with asyncio.timeout(1.0):  # well below the keepalive interval
             name, models = await _next(answer)
         assert (name, [each["version"] for each in models]) == ("lineage", [1, 2])
         assert (await _next(answer))[1]["model"]["version"] == 7
 
 
-async def test_it_speaks_even_if_nothing_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_repeats_status_as_keepalive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "KEEPALIVE_INTERVAL_S", 0.2)
     async with served(FakeNode(), tmp_path) as port, _reading(port) as answer:
         assert [(await _next(answer))[0] for _ in range(4)] == ["lineage", "history", "status", "status"]
 
 
-async def test_the_node_is_asked_once_for_all_viewers(tmp_path: Path) -> None:
+async def test_status_is_polled_once_for_all_clients(tmp_path: Path) -> None:
     class Counted(FakeNode):
         looked = 0
 
@@ -74,7 +74,7 @@ async def test_the_node_is_asked_once_for_all_viewers(tmp_path: Path) -> None:
         assert node.looked - before <= looks + 1
 
 
-async def test_viewers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_beyond_limit_get_503(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "MAX_CLIENTS", 2)
     async with served(FakeNode(), tmp_path) as port:
         async with _reading(port) as first, _reading(port) as second:
@@ -83,14 +83,14 @@ async def test_viewers_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
             async with _reading(port) as third:
                 assert third.status == 503
                 assert "close one of them" in await third.text()
-        async with asyncio.timeout(5.0):  # both have gone, and make room
+        async with asyncio.timeout(5.0):  # both have disconnected, which frees their slots
             while True:
                 async with _reading(port) as answer:
                     if answer.status == 200:
                         break
 
 
-async def test_a_viewer_that_reads_nothing_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "KEEPALIVE_INTERVAL_S", 0.0)
     monkeypatch.setattr(console, "POLL_INTERVAL_S", 0.001)
     monkeypatch.setattr(console, "WRITE_TIMEOUT_S", 0.2)
@@ -111,7 +111,7 @@ async def test_a_viewer_that_reads_nothing_is_let_go(tmp_path: Path, monkeypatch
         slow.close()
 
 
-async def test_the_page_may_load_nothing_from_elsewhere(tmp_path: Path) -> None:
+async def test_content_security_policy_forbids_external_resources(tmp_path: Path) -> None:
     async with served(FakeNode(), tmp_path) as port, aiohttp.ClientSession() as session:
         for path in ("", "console.css", "elements.js", "console.js"):
             async with session.get(f"http://127.0.0.1:{port}/{path}") as answer:

@@ -1,4 +1,4 @@
-"""The metrics, as Prometheus' own parser reads them."""
+"""The metrics endpoint, checked with Prometheus' own parser."""
 
 from collections import namedtuple
 from pathlib import Path
@@ -20,7 +20,7 @@ Disk = namedtuple("Disk", "total used free")
 
 
 def scrape(node: FakeNode, state: Path) -> dict[tuple[str, ...], float]:
-    """Return all samples by name and labels. Each has a type, a text and, as a counter, the right name."""
+    """Return all samples by name and labels, after checking each family's type, help text and naming."""
     families = list(text_string_to_metric_families(render_metrics(node, state).decode()))
     for family in families:
         assert family.documentation
@@ -38,7 +38,7 @@ def node() -> FakeNode:
     return node
 
 
-def test_what_the_node_knows_as_numbers(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disks = {tmp_path: Disk(1000, 900, 100)}
     monkeypatch.setattr("appliance.operator.metrics.shutil.disk_usage", disks.__getitem__)
     judged = EvaluationView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
@@ -105,11 +105,11 @@ def test_what_the_node_knows_as_numbers(node: FakeNode, tmp_path: Path, monkeypa
         ("p2pfl_state_size_bytes",): 1000,
     }
     assert expected.items() <= found.items()
-    assert ("p2pfl_judged_f1_ratio",) not in found, "not known is no number"
+    assert ("p2pfl_judged_f1_ratio",) not in found, "unknown values are omitted"
     assert found["process_resident_memory_bytes",] > 2**20
 
 
-def test_a_node_without_a_leader_or_a_model(node: FakeNode, tmp_path: Path) -> None:
+def test_metrics_omit_unknown_values_without_leader_or_model(node: FakeNode, tmp_path: Path) -> None:
     node.state, node.entries = ALONE, []
     found = scrape(node, tmp_path)
     assert found["p2pfl_ready",] == 0
@@ -117,7 +117,9 @@ def test_a_node_without_a_leader_or_a_model(node: FakeNode, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(("members", "up", "spare"), [(1, 1, 0), (3, 3, 1), (5, 5, 2), (5, 4, 1), (5, 3, 0), (5, 2, 0)])
-def test_how_many_more_members_may_fail(node: FakeNode, tmp_path: Path, members: int, up: int, spare: int) -> None:
+def test_spare_members_counts_voters_that_can_still_fail(
+    node: FakeNode, tmp_path: Path, members: int, up: int, spare: int
+) -> None:
     names = [f"node{number}" for number in range(members)]
     peers = {name: "up" if number < up else "down" for number, name in enumerate(names) if number}
     node.state = msgspec.structs.replace(node.state, peers={**peers, "learner": "up"}, voters=names)

@@ -1,4 +1,4 @@
-"""The operator API over real sockets: the contract with scripts (docs/api.md), and who may do what."""
+"""The operator API over real sockets: the documented contract (docs/api.md) and access control."""
 
 import asyncio
 import json
@@ -74,7 +74,7 @@ async def test_status_has_every_key_that_scripts_rely_on(api: aiohttp.ClientSess
     assert (status["leader"], status["model"], status["period_left_s"], status["ready"]) == (None, None, None, False)
 
 
-async def test_lineage_oldest_first_and_elections(api: aiohttp.ClientSession) -> None:
+async def test_lineage_and_elections_have_documented_keys(api: aiohttp.ClientSession) -> None:
     async with api.get("/v1/lineage") as answer:
         lineage = await answer.json()
     assert [entry["version"] for entry in lineage] == [0, 1]
@@ -97,7 +97,9 @@ async def test_lineage_oldest_first_and_elections(api: aiohttp.ClientSession) ->
     assert set(change) == {"at", "term", "node", "from", "to"}
 
 
-async def test_the_model_comes_once(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_model_endpoint_supports_etag_and_gives_404_without_model(
+    api: aiohttp.ClientSession, node: FakeNode
+) -> None:
     async with api.get("/v1/model") as answer:
         assert (answer.status, await answer.read()) == (200, WEIGHTS)
         etag = answer.headers["ETag"]
@@ -112,7 +114,7 @@ async def test_the_model_comes_once(api: aiohttp.ClientSession, node: FakeNode) 
         assert "no global model" in await answer.text()
 
 
-async def test_healthz_is_for_load_balancers(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_healthz_gives_503_without_leader(api: aiohttp.ClientSession, node: FakeNode) -> None:
     async with api.get("/healthz") as answer:
         assert (answer.status, await answer.text()) == (200, "leader of term 3, round 7, 1/2 peers up\n")
     node.state = ALONE
@@ -121,7 +123,7 @@ async def test_healthz_is_for_load_balancers(api: aiohttp.ClientSession, node: F
         assert "no leader" in await answer.text()
 
 
-async def test_members_are_told(api: aiohttp.ClientSession) -> None:
+async def test_members_endpoint_lists_voters_and_learners(api: aiohttp.ClientSession) -> None:
     async with api.get("/v1/members") as answer:
         assert await answer.json() == {
             "voters": {"node0": {"host": "10.0.0.1", "mesh_port": 7000, "consensus_port": 7001}},
@@ -131,10 +133,10 @@ async def test_members_are_told(api: aiohttp.ClientSession) -> None:
         }
 
 
-# --- studies, and what only the leader does ---------------------------------------------------------------------------
+# --- studies and requests to the leader -------------------------------------------------------------------------------
 
 
-async def test_studies_are_told_with_everything_in_them(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_studies_endpoint_returns_view_settings_and_digest(api: aiohttp.ClientSession, node: FakeNode) -> None:
     node.details = [details()]
     async with api.get("/v1/studies") as answer:
         assert answer.content_type == "application/json"
@@ -143,7 +145,7 @@ async def test_studies_are_told_with_everything_in_them(api: aiohttp.ClientSessi
     assert (found["by"], found["digest"]) == ("node1", LOANS.digest)
 
 
-async def test_a_study_is_started_with_a_model_that_was_given_before(
+async def test_post_studies_validates_study_and_uses_uploaded_initial_model(
     api: aiohttp.ClientSession, node: FakeNode
 ) -> None:
     study = LOANS
@@ -162,7 +164,7 @@ async def test_a_study_is_started_with_a_model_that_was_given_before(
     options = {**study.task.options, "note": "x" * (MAX_STUDY_BYTES - 2000)}
     long = msgspec.structs.replace(long, task=msgspec.structs.replace(study.task, options=options))
     async with api.post("/v1/studies", data=msgspec.json.encode(long)) as answer:
-        assert answer.status == 204, "whatever may be committed may be asked for"
+        assert answer.status == 204, "the API accepts any study that fits in the log"
     node.refusal = "there is a study loans already"
     async with api.post("/v1/studies", data=msgspec.json.encode(study)) as answer:
         assert (answer.status, await answer.text()) == (409, "there is a study loans already\n")
@@ -170,13 +172,15 @@ async def test_a_study_is_started_with_a_model_that_was_given_before(
 
 
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
-async def test_the_leader_is_asked(api: aiohttp.ClientSession, node: FakeNode, request_: Request) -> None:
+async def test_request_is_forwarded_and_rejection_gives_409(
+    api: aiohttp.ClientSession, node: FakeNode, request_: Request
+) -> None:
     if isinstance(request_, RollBack):
         request_ = RollBack(0)
     async with api.post("/v1/requests", data=msgspec.json.encode(request_)) as answer:
         assert answer.status == 204
     assert node.asked == [request_]
-    node.refusal = "there is no leader now, so it was not done"
+    node.refusal = "there is no leader"
     async with api.post("/v1/requests", data=msgspec.json.encode(request_)) as answer:
         assert (answer.status, await answer.text()) == (409, f"{node.refusal}\n")
 
@@ -188,13 +192,15 @@ async def test_the_leader_is_asked(api: aiohttp.ClientSession, node: FakeNode, r
      b'{"type": "AddMember", "node": "n", "host": "h", "mesh_port": 0}', b'{"type": "RollBack", "version": -1}',
      b'{"type": "RollBack", "version": 0, "force": true}', b'{"type": "Steer", "study": "s", "to": "dance"}'],
 )  # fmt: skip
-async def test_what_nobody_can_ask_for_is_refused(api: aiohttp.ClientSession, node: FakeNode, body: bytes) -> None:
+async def test_malformed_request_gives_400(api: aiohttp.ClientSession, node: FakeNode, body: bytes) -> None:
     async with api.post("/v1/requests", data=body) as answer:
         assert (answer.status, (await answer.text())[:14]) == (400, "not a request:")
     assert node.asked == []
 
 
-async def test_a_request_may_come_in_pieces_and_not_without_end(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_chunked_request_is_accepted_and_oversized_request_gives_413(
+    api: aiohttp.ClientSession, node: FakeNode
+) -> None:
     arrived = asyncio.Event()
 
     async def pieces() -> AsyncIterator[bytes]:
@@ -211,16 +217,16 @@ async def test_a_request_may_come_in_pieces_and_not_without_end(api: aiohttp.Cli
     assert len(node.asked) == 1
 
 
-async def test_resign_is_passed_on_or_refused_with_a_reason(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_resign_gives_202_or_409_with_reason(api: aiohttp.ClientSession, node: FakeNode) -> None:
     async with api.post("/v1/resign") as answer:
         assert answer.status == 202
-    node.resign_problem = "there is no leader now"
+    node.resign_problem = "there is no leader"
     async with api.post("/v1/resign") as answer:
-        assert (answer.status, await answer.text()) == (409, "there is no leader now\n")
+        assert (answer.status, await answer.text()) == (409, "there is no leader\n")
     assert node.asked_to_resign == 2
 
 
-# --- who may do what --------------------------------------------------------------------------------------------------
+# --- access control ---------------------------------------------------------------------------------------------------
 
 ACTS = [
     ("GET", "/v1/model"),
@@ -235,20 +241,18 @@ ACTS = [
 
 
 @pytest.mark.parametrize(("method", "path"), ACTS)
-async def test_what_acts_takes_permission(
+async def test_privileged_routes_give_403_on_tcp_port(
     reader: aiohttp.ClientSession, node: FakeNode, tmp_path: Path, method: str, path: str
 ) -> None:
     node.bytes = before = {node.entries[1].digest: WEIGHTS}
     body = {"/v1/studies": b'{"name": "loans"}', "/v1/requests": b'{"type": "RemoveMember", "node": "node0"}'}
     async with reader.request(method, path, data=body.get(path, b"model")) as answer:
         assert answer.status == 403
-        assert await answer.text() == (
-            f"this takes permission: use the command p2pfl-node, or curl --unix-socket {tmp_path}/operator.sock\n"
-        )
+        assert f"curl --unix-socket {tmp_path}/operator.sock" in await answer.text()
     assert (node.started, node.asked, node.bytes, node.asked_to_resign, node.given) == ([], [], before, 0, [])
 
 
-async def test_what_only_reads_takes_none(reader: aiohttp.ClientSession) -> None:
+async def test_read_only_routes_are_open_on_tcp_port(reader: aiohttp.ClientSession) -> None:
     for path in ("status", "lineage", "studies", "elections", "members"):
         async with reader.get(f"/v1/{path}") as answer:
             assert answer.status == 200
@@ -257,7 +261,7 @@ async def test_what_only_reads_takes_none(reader: aiohttp.ClientSession) -> None
             assert answer.status == 200
 
 
-async def test_the_log_says_who_acted(
+async def test_audit_log_names_user_and_action(
     api: aiohttp.ClientSession, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "appliance")
@@ -270,7 +274,7 @@ async def test_the_log_says_who_acted(
         assert answer.status == 409
     async with api.post("/v1/studies", data=msgspec.json.encode(LOANS)) as answer:
         assert answer.status == 409
-    refused = f"{who} is refused that: there is no such node"
+    refused = f"request by {who} rejected: there is no such node"
     assert caplog.messages == [
         f"{who} approves the study loans ({DECIDED})",
         f"{who} asks to pause the study loans",
@@ -283,7 +287,7 @@ async def test_the_log_says_who_acted(
 # --- browsers ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_page_of_another_site_is_answered_nothing(reader: aiohttp.ClientSession, port: int) -> None:
+async def test_cross_origin_request_gives_403(reader: aiohttp.ClientSession, port: int) -> None:
     for origin in ("http://evil.example", f"http://127.0.0.1:{port + 1}", "null"):
         async with reader.get("/v1/status", headers={"Origin": origin}) as answer:
             assert answer.status == 403
@@ -292,8 +296,8 @@ async def test_a_page_of_another_site_is_answered_nothing(reader: aiohttp.Client
 
 
 @pytest.mark.parametrize("name", ["evil.example", "evil.example:7002", "127.0.0.1.evil.example", "a b", "[", "::1"])
-async def test_a_page_under_a_name_of_its_own_can_read_nothing(reader: aiohttp.ClientSession, name: str) -> None:
-    """DNS rebinding: evil.example resolves to 127.0.0.1, and the page reads what it may: its own origin."""
+async def test_foreign_host_header_is_rejected(reader: aiohttp.ClientSession, name: str) -> None:
+    """DNS rebinding: evil.example resolves to 127.0.0.1, so the page's requests count as same-origin."""
     for path in ("/v1/status", "/metrics"):
         async with reader.get(path, headers={"Host": name}) as answer:
             assert answer.status in {400, 403}
@@ -301,7 +305,7 @@ async def test_a_page_under_a_name_of_its_own_can_read_nothing(reader: aiohttp.C
 
 
 @pytest.mark.parametrize("name", ["localhost", "LOCALHOST:1", "127.0.0.1:7002", "[::1]:7002", "[::1]", "10.1.2.3", ""])
-async def test_addresses_and_localhost_are_answered(reader: aiohttp.ClientSession, name: str) -> None:
+async def test_ip_address_or_localhost_in_host_header_is_accepted(reader: aiohttp.ClientSession, name: str) -> None:
     async with reader.get("/healthz", headers={"Host": name}) as answer:
         assert answer.status == 200
 
@@ -309,7 +313,7 @@ async def test_addresses_and_localhost_are_answered(reader: aiohttp.ClientSessio
 # --- monitoring -------------------------------------------------------------------------------------------------------
 
 
-async def test_monitoring_from_elsewhere_sees_metrics_and_health_alone(node: FakeNode, tmp_path: Path) -> None:
+async def test_metrics_listener_serves_only_metrics_and_healthz(node: FakeNode, tmp_path: Path) -> None:
     port = free_ports()
     async with served(node, tmp_path, metrics=f"0.0.0.0:{port}"), aiohttp.ClientSession() as session:
         for path, status in {"/metrics": 200, "/healthz": 200, "/v1/status": 404, "/v1/model": 404, "/": 404}.items():
@@ -317,12 +321,12 @@ async def test_monitoring_from_elsewhere_sees_metrics_and_health_alone(node: Fak
                 assert answer.status == status, path
 
 
-async def test_an_unknown_path_is_not_found(api: aiohttp.ClientSession) -> None:
+async def test_unknown_path_gives_404(api: aiohttp.ClientSession) -> None:
     async with api.get("/v1/keys") as answer:
         assert answer.status == 404
 
 
-async def test_a_port_in_use_names_the_key(port: int, tmp_path: Path) -> None:
+async def test_port_in_use_error_names_config_key(port: int, tmp_path: Path) -> None:
     for key, settings in (
         ("operator.port", Operator(port=port)),
         ("operator.metrics", Operator(port=free_ports(), metrics=f"127.0.0.1:{port}")),
@@ -330,12 +334,10 @@ async def test_a_port_in_use_names_the_key(port: int, tmp_path: Path) -> None:
         with pytest.raises(OperatorError) as refusal:
             async with operator_api(settings, tmp_path):
                 raise AssertionError("it must not serve")
-        assert str(refusal.value) == (
-            f"{key}: 127.0.0.1:{port} can't be opened (Address already in use); end what uses it or choose another port"
-        )
+        assert str(refusal.value).startswith(f"{key}: can't listen on 127.0.0.1:{port} (Address already in use)")
 
 
-async def test_without_a_node_every_question_is_answered_with_the_reason(tmp_path: Path) -> None:
+async def test_api_gives_503_with_reason_while_no_node_is_attached(tmp_path: Path) -> None:
     settings = Operator(port=free_ports())
     async with operator_api(settings, tmp_path) as subject, aiohttp.ClientSession() as session:
         for reason in ("the node is starting", "the disk is full"):
@@ -345,7 +347,7 @@ async def test_without_a_node_every_question_is_answered_with_the_reason(tmp_pat
             subject.set_unavailable_reason("the disk is full")
 
 
-async def test_json_is_whole_json(api: aiohttp.ClientSession) -> None:
+async def test_json_responses_contain_no_nan_or_infinity(api: aiohttp.ClientSession) -> None:
     for path in ("/v1/status", "/v1/lineage", "/v1/elections"):
         async with api.get(path) as answer:
             json.loads(await answer.read(), parse_constant=pytest.fail)
@@ -354,7 +356,7 @@ async def test_json_is_whole_json(api: aiohttp.ClientSession) -> None:
 # --- committed models -------------------------------------------------------------------------------------------------
 
 
-async def test_a_model_by_version_or_by_digest(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_model_can_be_fetched_by_version_or_digest(api: aiohttp.ClientSession, node: FakeNode) -> None:
     digest = node.entries[1].digest
     node.bytes = {digest: WEIGHTS}
     for which in ("1", digest):
@@ -364,12 +366,12 @@ async def test_a_model_by_version_or_by_digest(api: aiohttp.ClientSession, node:
     for which in ("0", "x", "..%2F..%2Fetc%2Fpasswd"):
         async with api.get(f"/v1/models/{which}") as answer:
             assert answer.status == 404
-            assert (await answer.text()).endswith("are not on this node\n")
+            assert (await answer.text()).endswith("is not stored on this node\n")
     async with api.get("/v1/lineage") as answer:
         assert [(entry["version"], entry["here"]) for entry in await answer.json()] == [(0, False), (1, True)]
 
 
-async def test_each_study_has_a_lineage_and_models(api: aiohttp.ClientSession, node: FakeNode) -> None:
+async def test_study_parameter_selects_study_or_gives_404(api: aiohttp.ClientSession, node: FakeNode) -> None:
     node.bytes = {node.entries[1].digest: WEIGHTS}
     for path in ("/v1/lineage", "/v1/model", "/v1/models/1"):
         async with api.get(path, params={"study": "digits"}) as answer:

@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md explains every sentence that says that something is wrong, and no others."""
+"""docs/troubleshooting.md explains every problem message, and quotes only messages that exist."""
 
 import ast
 import itertools
@@ -17,14 +17,14 @@ PAGE = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
 SEEN = [text for cell in re.findall(r"^\| (`.*?) \| ", PAGE, re.MULTILINE) for text in re.findall(r"`([^`]+)`", cell)]
 WORDS = " ".join(PAGE.split())
 EXAMPLE = re.compile(r"node\d|digits|[0-9a-f]{12}|\d+(?: MB)?|/var/lib/p2pfl-node")
-"""What stands in the page for a name or a number."""
+"""Example names and numbers in the page, which stand for run-time values."""
 GAP = "\0"
 
 Names = dict[str, list[ast.expr]]
 
 
 def _texts(found: ast.AST | None, names: Names) -> Iterator[str]:
-    """Yield every text that an expression can have, with a gap for each value that is only known at run time."""
+    """Yield every string that an expression can evaluate to, with ``GAP`` for each run-time value."""
     match found:
         case ast.Constant(value=str(text)):
             yield text
@@ -51,7 +51,7 @@ def _assigned(statements: Iterable[ast.AST]) -> Names:
 
 
 def _expressions() -> Iterator[tuple[ast.expr, Names]]:
-    """Yield every expression of the software, with what is assigned to the names around it."""
+    """Yield every expression in the package, with the assignments in its scope."""
     for path in sorted((ROOT / "appliance").rglob("*.py")):
         module = ast.parse(path.read_text(encoding="utf-8"))
         constants = _assigned(module.body)
@@ -63,42 +63,42 @@ def _expressions() -> Iterator[tuple[ast.expr, Names]]:
 
 
 def _problem(found: ast.expr) -> ast.expr | None:
-    """Return what is said to be wrong, if this expression tells that to an operator."""
+    """Return the message argument if this expression reports a problem to the operator."""
     match found:
         case ast.Call(func=ast.Name(id="ProblemView"), args=[_, what, *_]):
             return what
-        case ast.Call(func=ast.Attribute(attr="failed"), args=[_, ast.Call(args=[what])]):
+        case ast.Call(func=ast.Attribute(attr="report_fault"), args=[_, ast.Call(args=[what])]):
             return what
-        case ast.Call(func=ast.Attribute(attr="_tell"), args=[what]):
+        case ast.Call(func=ast.Attribute(attr="_set_fault"), args=[what]):
             return what
     return None
 
 
 def _words(text: str) -> str:
-    """Return the longest run of fixed words in what a text says is wrong; what to do follows it."""
+    """Return the longest fixed part of a message's first clause, which excludes the remedy."""
     return max(re.split(r": |; |\. | \(", text)[0].split(GAP), key=len).strip(" .")
 
 
-def test_every_problem_is_explained() -> None:
-    # Of a sentence for one node and for several, one is enough.
+def test_page_explains_every_problem_message() -> None:
+    # For a message with singular and plural variants, one variant is enough.
     problems = [set(map(_words, _texts(what, names))) for call, names in _expressions() if (what := _problem(call))]
     assert len(problems) > 15
     assert [words for words in problems if not any(each in WORDS for each in words)] == []
 
 
 @pytest.mark.parametrize("text", [*ABSENCE_TEXTS.values(), STUDY_REFUSED_TEXT])
-def test_every_reason_to_be_missing_is_explained(text: str) -> None:
+def test_page_explains_every_absence_reason(text: str) -> None:
     assert text in SEEN
 
 
-def test_every_wait_is_explained() -> None:
+def test_page_explains_every_waiting_phase() -> None:
     waits = {
         step.value for step in (*ParticipantPhase, AggregatorPhase.REPLICATING) if step is not ParticipantPhase.TRAINING
     }
     assert sorted(text for text in waits if text not in WORDS) == []
 
 
-def test_the_software_says_what_the_page_explains() -> None:
+def test_every_message_quoted_in_page_exists_in_source() -> None:
     texts = (text for found, names in _expressions() for text in _texts(found, names))
     said = {piece for text in texts for piece in text.split(GAP)}
     parts = {part.strip() for text in SEEN for part in EXAMPLE.split(text)}

@@ -1,4 +1,4 @@
-"""The Ansible role: its documented defaults are its defaults, and nested settings become TOML."""
+"""The Ansible role: argument specs, SELinux labels, and rendering of nested settings as TOML."""
 
 import itertools
 import json
@@ -12,7 +12,7 @@ import yaml
 ROLE = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
 
 
-def test_the_documented_defaults_are_the_defaults() -> None:
+def test_documented_defaults_match_role_defaults() -> None:
     defaults = _read("defaults")
     documented: dict[str, Any] = {}
     for specification in _read("meta", "argument_specs.yml")["argument_specs"].values():
@@ -22,7 +22,7 @@ def test_the_documented_defaults_are_the_defaults() -> None:
     assert documented == defaults
 
 
-def test_every_tasks_file_that_a_playbook_runs_says_what_it_takes() -> None:
+def test_every_role_entry_point_has_argument_spec() -> None:
     specified = set(_read("meta", "argument_specs.yml")["argument_specs"])
     run = {"main"}
     for playbook in ROLE.parents[1].glob("*.yml"):
@@ -31,8 +31,8 @@ def test_every_tasks_file_that_a_playbook_runs_says_what_it_takes() -> None:
     assert specified == run
 
 
-def test_what_is_unpacked_gets_its_labels_before_the_node_starts() -> None:
-    """Of SELinux: tar gives a file that of its folder, and so the keys that of the configuration."""
+def test_unpacked_files_are_relabelled_immediately() -> None:
+    """With SELinux, tar gives each file its directory's label, so the keys would get the configuration's label."""
     unpacked = 0
     for file in (ROLE / "tasks").glob("*.yml"):
         tasks = yaml.safe_load(file.read_text())

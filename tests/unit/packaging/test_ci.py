@@ -14,7 +14,7 @@ STEPS = ["test", "test-stories", "test-lowest", "test-newest", "test-system-smok
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A checkout with its own programs. Its make records each target, and fails for the one in $FAILS."""
+    """A checkout with stub programs. Its make records each target, and fails for the one in $FAILS."""
     (tmp_path / ".ci").mkdir()
     (tmp_path / "bin").mkdir()
     shutil.copy(ROOT / ".ci/run", tmp_path / ".ci/run")
@@ -36,7 +36,7 @@ def _targets(checkout: Path) -> list[str]:
     return (checkout / "targets").read_text().split()
 
 
-def test_it_runs_every_step_and_each_is_a_target(checkout: Path) -> None:
+def test_ci_runs_every_step_as_make_target(checkout: Path) -> None:
     assert _run(checkout).returncode == 0
     assert [target for target in _targets(checkout) if target.startswith("test")] == STEPS
     makefile = (ROOT / "Makefile").read_text()
@@ -44,21 +44,21 @@ def test_it_runs_every_step_and_each_is_a_target(checkout: Path) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_failed_step_fails_the_run_and_the_others_still_run(checkout: Path, step: str) -> None:
+def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step: str) -> None:
     done = _run(checkout, fails=step)
     assert done.returncode == 1
     assert f"ci: make {step}: FAILED" in done.stdout
     assert done.stdout.count(": passed") == len(STEPS) - 1
 
 
-def test_a_missing_browser_is_a_failure(checkout: Path) -> None:
+def test_ci_fails_without_browser(checkout: Path) -> None:
     (checkout / "bin/chromium").unlink()
     done = _run(checkout)
     assert done.returncode == 1
     assert "ci: chromium is missing" in done.stdout
 
 
-def test_the_lowest_libraries_are_the_lower_bounds() -> None:
+def test_lowest_requirements_pin_declared_lower_bounds() -> None:
     command = [sys.executable, ROOT / ".ci/requirements.py", "--lowest"]
     pins = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:

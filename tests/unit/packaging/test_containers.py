@@ -1,4 +1,4 @@
-"""Of a site's two containers, one has the keys and the network, the other the data (docs/containers.md)."""
+"""Container isolation: the node has the keys and the network, and the trainer has the data (docs/containers.md)."""
 
 import re
 import tomllib
@@ -17,7 +17,7 @@ DATA = "/var/lib/p2pfl-trainer"
 
 
 def _mounts(service: str) -> dict[str, tuple[str, bool]]:
-    """Return where each mount is seen, what it is, and whether it can be written."""
+    """Return each mount's source and whether it is writable, by mount point."""
     parts = [volume.split(":") for volume in SERVICES[service]["volumes"]]
     return {place: (source, "ro" not in "".join(options).split(",")) for source, place, *options in parts}
 
@@ -58,7 +58,7 @@ def test_each_container_is_hardened(service: str) -> None:
     assert re.findall(r"^USER (.*)$", own, re.MULTILINE) == [f"p2pfl-{target}"]
 
 
-def test_the_build_gets_all_packages_of_the_project() -> None:
+def test_build_context_includes_all_project_packages() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     sent = (ROOT / ".dockerignore").read_text().splitlines()
     for package in project["tool"]["setuptools"]["packages"]["find"]["include"]:

@@ -1,4 +1,4 @@
-"""The manual page and bash's completion, which the RPM's build makes from the commands themselves."""
+"""The man page and the bash completion, which the RPM build generates from the commands."""
 
 import subprocess
 import sys
@@ -17,16 +17,16 @@ echo "${COMPREPLY[*]}"
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
-    """The manual page's text, and the completion's file."""
+def generated(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
+    """The man page's text, and the path of the completion script."""
     folder = tmp_path_factory.mktemp("manual")
     command = [sys.executable, "packaging/rpm/manual.py", str(folder / "manual"), str(folder / "completion")]
     subprocess.run(command, cwd=ROOT, env={"PYTHONPATH": str(ROOT)}, check=True)
     return (folder / "manual").read_text(), folder / "completion"
 
 
-def test_the_manual_has_commands_with_their_arguments_and_options(made: tuple[str, Path]) -> None:
-    manual, _ = made
+def test_the_manual_has_commands_with_their_arguments_and_options(generated: tuple[str, Path]) -> None:
+    manual, _ = generated
     assert '.SS "study start FILE"' in manual
     assert r"\fB\-\-watch\fR" in manual
 
@@ -42,6 +42,6 @@ def test_the_manual_has_commands_with_their_arguments_and_options(made: tuple[st
         ("status some.t", ""),
     ],
 )
-def test_bash_completes(made: tuple[str, Path], typed: str, offered: str) -> None:
-    command = ["bash", "-c", COMPLETE, "bash", str(made[1]), "p2pfl-node", *typed.split()]
+def test_bash_completes(generated: tuple[str, Path], typed: str, offered: str) -> None:
+    command = ["bash", "-c", COMPLETE, "bash", str(generated[1]), "p2pfl-node", *typed.split()]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip() == offered

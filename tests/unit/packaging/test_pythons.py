@@ -1,4 +1,4 @@
-"""The packages can be built for each supported Python, and a site's own Python gets what the trainer imports."""
+"""The lock files agree across Python versions, and the documented pip command installs the trainer's imports."""
 
 import re
 from pathlib import Path
@@ -14,11 +14,11 @@ def _versions(lock: str) -> list[str]:
 
 
 @pytest.mark.parametrize("part", ["build", "core", "trainer"])
-def test_both_pythons_bundle_the_same_versions(part: str) -> None:
+def test_lock_files_pin_same_versions_for_both_pythons(part: str) -> None:
     assert _versions(f"{part}-3.12.lock") == _versions(f"{part}-3.11.lock") != []
 
 
-def test_the_pip_line_for_a_gpu_has_all_that_the_trainer_imports() -> None:
+def test_documented_gpu_pip_command_covers_trainer_imports() -> None:
     (line,) = re.findall(r"^/opt/torch/bin/python -m pip install (.*)$", (RPM / "README.md").read_text(), re.MULTILINE)
     source = "\n".join(file.read_text() for file in (ROOT / "appliance/trainer").rglob("*.py"))
     imported = {name.replace("_", "-") for name in re.findall(r"^ *(?:import|from) (\w+)", source, re.MULTILINE)}
