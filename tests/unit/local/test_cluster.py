@@ -1,4 +1,4 @@
-"""Node processes on this machine: an interruption never leaves one behind that nobody knows of."""
+"""Local node processes: Ctrl-C never leaves an untracked process behind."""
 
 import signal
 import subprocess
@@ -12,20 +12,20 @@ from appliance.local import cluster
 from appliance.local.cluster import NodeProcess
 
 
-def test_an_interruption_while_a_process_is_started_waits_until_it_is_known(
+def test_sigint_during_start_is_deferred_until_process_is_tracked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: list[subprocess.Popen[bytes]] = []
 
     def interrupted(*_: object, **__: object) -> subprocess.Popen[bytes]:
         begun.append(subprocess.Popen(["sleep", "60"]))
-        signal.raise_signal(signal.SIGINT)  # the process is there, and not yet told to whoever starts it
+        signal.raise_signal(signal.SIGINT)  # the process exists, but the caller has no handle to it yet
         return begun[0]
 
     fake = SimpleNamespace(Popen=interrupted, DEVNULL=subprocess.DEVNULL)
     monkeypatch.setattr(cluster, "subprocess", fake)
     node = NodeProcess(tmp_path / "node.toml", cast(Any, None))
-    # Whoever runs the tests in the background may ignore SIGINT.
+    # SIGINT may be ignored if the tests run in the background.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):

@@ -1,4 +1,4 @@
-"""Whole studies, without nodes: what they end with."""
+"""Simulation of whole studies without node processes."""
 
 import csv
 from pathlib import Path
@@ -25,8 +25,8 @@ OPTIONS: dict[str, object] = {
 }
 
 
-def test_a_study_of_rare_tumours_finds_them(tmp_path: Path) -> None:
-    """An untrained model that calls everything benign is right in nine of ten cases, and finds none."""
+def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
+    """A model that always predicts benign has 90% accuracy but no recall, so the test checks F1."""
     found = load_breast_cancer()
     ill, well = np.flatnonzero(found.target == 0)[:40], np.flatnonzero(found.target == 1)
     places = [list(found.feature_names).index(name) for name in COLUMNS]
@@ -46,7 +46,7 @@ def test_a_study_of_rare_tumours_finds_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("exchange", "weight"), [("sealed", 479), ("sum", 384)])
-def test_updates_weigh_as_much_as_in_a_cluster(tmp_path: Path, exchange: ExchangeName, weight: int) -> None:
+def test_update_weights_match_those_of_real_cluster(tmp_path: Path, exchange: ExchangeName, weight: int) -> None:
     made: list[mock.Mock] = []
 
     def watched(*arguments: Any) -> mock.Mock:

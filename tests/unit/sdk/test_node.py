@@ -1,4 +1,4 @@
-"""``p2pfl_node.Node``: what programs do with studies and models, on a node that is what a test says."""
+"""The Python SDK, ``p2pfl_node.Node``, against a fake node."""
 
 import asyncio
 import logging
@@ -38,7 +38,7 @@ MODEL = safetensors.numpy.save({**WEIGHTS, "aggregation.first/layer.weight": np.
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """The configuration of a node whose operator decides about each study."""
+    """The configuration file of a node whose operator must approve each study."""
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
     file.write_text(template.render(msgspec.structs.replace(load(file), studies=StudiesSettings())))
     return file
@@ -46,7 +46,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def fake() -> FakeNode:
-    """A node that trains one study, of loans, and has two models of it, the first one judged."""
+    """A node that trains the study ``loans`` and has two models, of which the first is evaluated."""
     node = FakeNode()
     node.details = [details()]
     node.entries = [entry(0, 0.5, study="loans"), entry(1, study="loans", digest=compute_digest(MODEL))]
@@ -60,15 +60,15 @@ async def _do(file: Path, fake: FakeNode, deed: Callable[[Node], T]) -> T:
 
 
 def _stands(fake: FakeNode, **changes: Any) -> None:
-    """Change how the study of loans stands."""
+    """Change fields in the view of the study ``loans``."""
     [found] = fake.details
     fake.details = [msgspec.structs.replace(found, view=msgspec.structs.replace(found.view, **changes))]
 
 
-# --- start, decide, steer ---------------------------------------------------------------------------------------------
+# --- starting, approving and controlling studies ----------------------------------------------------------------------
 
 
-async def test_a_study_is_started_from_a_file_or_from_a_dictionary(file: Path, fake: FakeNode, tmp_path: Path) -> None:
+async def test_start_accepts_file_or_dict(file: Path, fake: FakeNode, tmp_path: Path) -> None:
     (tmp_path / "first.safetensors").write_bytes(MODEL)
     study = msgspec.structs.replace(LOANS, name="loans2", initial="first.safetensors")
     (tmp_path / "loans2.toml").write_text(render_study(study))
@@ -76,7 +76,7 @@ async def test_a_study_is_started_from_a_file_or_from_a_dictionary(file: Path, f
     assert fake.started == [(study, compute_digest(MODEL))]
     Approvals(file.parent, "ask").require(study)
 
-    # NumPy's numbers are what a loop over settings has.
+    # A hyperparameter sweep typically passes NumPy scalars.
     content = {"name": "slow", "training": {"learning_rate": np.float64(0.25), "epochs": np.int64(2)}}
     assert await _do(file, fake, lambda node: node.start(content)) == "slow"
     slow = Study("slow", training=Training(learning_rate=0.25, epochs=2))
@@ -84,7 +84,7 @@ async def test_a_study_is_started_from_a_file_or_from_a_dictionary(file: Path, f
     Approvals(file.parent, "ask").require(slow)
 
 
-async def test_a_study_begins_with_the_settings_of_another(file: Path, fake: FakeNode) -> None:
+async def test_start_accepts_settings_of_existing_study(file: Path, fake: FakeNode) -> None:
     def start(node: Node) -> None:
         node.start({**node.settings("loans"), "name": "again"})
 
@@ -93,32 +93,32 @@ async def test_a_study_begins_with_the_settings_of_another(file: Path, fake: Fak
 
 
 @pytest.mark.parametrize(
-    ("content", "sentence"),
+    ("content", "message"),
     [
         ({"name": "a", "training": {"epoch": 1}}, "the study: training.epoch"),
         ({"name": "a", "training": {"epochs": 0}}, "the study: training.epochs"),
         ({"name": "a", "rounds": {"watch": "rmse"}}, "the study: rounds.watch: rmse is not one of"),
         ({"name": "a", "task": {"name": "tabular"}}, "the study: task.options: is missing"),
-        ({"name": "a", "task": {"options": {"a": object()}}}, "object is no text, number, true, false, list or table"),
+        ({"name": "a", "task": {"options": {"a": object()}}}, "object is not a string"),
         ({"name": "a", "initial": "none.safetensors"}, "initial: none.safetensors can't be read"),
     ],
 )
-async def test_what_is_no_study_is_one_sentence(
-    file: Path, fake: FakeNode, content: dict[str, Any], sentence: str
+async def test_start_rejects_invalid_study_with_one_line_error(
+    file: Path, fake: FakeNode, content: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(OperatorError) as refused:
         await _do(file, fake, lambda node: node.start(content))
-    assert sentence in str(refused.value)
+    assert message in str(refused.value)
     assert "\n" not in str(refused.value)
     assert fake.started == []
 
 
-async def test_to_decide_and_to_steer(file: Path, fake: FakeNode) -> None:
+async def test_approve_refuse_pause_resume_and_stop_send_requests(file: Path, fake: FakeNode) -> None:
     def decide(node: Node) -> None:
         [loans] = node.studies()
         node.approve("loans", loans["digest"])
         Approvals(file.parent, "ask").require(LOANS)
-        with pytest.raises(OperatorError, match=r"look at it again"):
+        with pytest.raises(OperatorError, match=r"digest .*, not sha256:0123"):
             node.approve("loans", "sha256:0123")
         node.refuse("loans")
         node.pause("loans")
@@ -140,14 +140,14 @@ async def test_to_decide_and_to_steer(file: Path, fake: FakeNode) -> None:
 # --- tables -----------------------------------------------------------------------------------------------------------
 
 
-async def test_tables_have_a_column_for_each_thing_and_plain_values(file: Path, fake: FakeNode) -> None:
+async def test_models_and_studies_return_flat_rows_of_plain_values(file: Path, fake: FakeNode) -> None:
     metrics = Metrics(0.0, 0.25, 80, own={"version": 7.0})
     absent = {"node1": "its disk is full", "node2": "it is down"}
     fake.entries[0] = entry(0, study="loans", metrics=metrics, absent=absent, committed_at=1.8e9)
     models = await _do(file, fake, lambda node: node.models("loans"))
     first, second = models
     assert (first["version"], first["loss"], first["held_out"], first["own.version"]) == (0, 0.25, 80, 7.0)
-    assert first["accuracy"] is None, "no answer can be right where there are no classes"
+    assert first["accuracy"] is None, "accuracy is undefined without classes"
     assert first["absent"] == "node1: its disk is full; node2: it is down"
     assert first["committed_at"] == datetime(2027, 1, 15, 8, tzinfo=UTC)
     assert (second["loss"], second["held_out"]) == (None, None)
@@ -157,7 +157,7 @@ async def test_tables_have_a_column_for_each_thing_and_plain_values(file: Path, 
     _stands(fake, best=EvaluationView(11, Metrics(0.9, 0.3, 800, auroc=0.95)))
     [study] = await _do(file, fake, lambda node: node.studies())
     assert (study["study"], study["best"], study["auroc"], study["held_out"]) == ("loans", 11, 0.95, 800)
-    assert study["text"] == "trains: round 13; not approved by node2"
+    assert study["text"] == f"{fake.details[0].view.text}; not approved by node2"
     for row in (*models, study):
         assert {type(value) for value in row.values()} <= {int, float, str, bool, datetime, type(None)}
 
@@ -165,16 +165,16 @@ async def test_tables_have_a_column_for_each_thing_and_plain_values(file: Path, 
 # --- watching ---------------------------------------------------------------------------------------------------------
 
 
-async def test_each_model_is_seen_once_it_is_judged_until_the_study_is_over(
+async def test_watch_yields_each_model_once_until_study_ends(
     file: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whatever comes between two looks: here one step each."""
+    """The fake node advances one step between two polls."""
 
     def wait() -> None:
-        _stands(fake, state="waiting", text="waits for its turn")
+        _stands(fake, state="waiting", text="is queued")
 
     def go_on() -> None:
-        _stands(fake, state="training", text="trains: round 14")
+        _stands(fake, state="training", text="is training: round 14")
         fake.entries[1:] = [entry(1, 0.6, study="loans"), entry(2, study="loans"), entry(3, study="loans")]
 
     def end() -> None:
@@ -184,18 +184,18 @@ async def test_each_model_is_seen_once_it_is_judged_until_the_study_is_over(
     monkeypatch.setattr("appliance.sdk.node.time", SimpleNamespace(sleep=lambda _: steps.pop(0)()))
     seen = await _do(file, fake, lambda node: [(row["version"], row["accuracy"]) for row in node.watch("loans")])
     assert seen == [(0, 0.5), (1, 0.6), (2, None), (3, None)]
-    assert [record.getMessage() for record in caplog.records if record.name == LOGGER] == ["loans waits for its turn"]
+    assert [record.getMessage() for record in caplog.records if record.name == LOGGER] == ["loans is queued"]
     assert steps == []
 
 
-async def test_a_fresh_network_that_nobody_judges_is_not_seen(file: Path, fake: FakeNode) -> None:
-    """With ``exchange = "sum"`` the first round only tells how many rows there are."""
+async def test_watch_skips_initial_model_that_is_never_evaluated(file: Path, fake: FakeNode) -> None:
+    """With ``exchange = "sum"``, the first round only collects sample counts."""
     _stands(fake, state="finished")
     fake.entries[:] = [entry(0, study="loans"), entry(1, 0.6, study="loans"), entry(2, study="loans")]
     assert await _do(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [1, 2]
 
 
-async def test_a_node_may_restart_while_it_is_watched(
+async def test_watch_survives_node_restart(
     file: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     state, away = file.parent / "state", file.parent / "away"
@@ -211,13 +211,13 @@ async def test_a_node_may_restart_while_it_is_watched(
     monkeypatch.setattr("appliance.sdk.node.time", SimpleNamespace(sleep=lambda _: steps.pop(0)()))
     assert await _do(file, fake, lambda node: [row["version"] for row in node.watch("loans")]) == [0, 1]
     said = [record for record in caplog.records if record.name == LOGGER]
-    assert [(record.levelno, "does not answer" in record.getMessage()) for record in said] == [(logging.WARNING, True)]
+    assert [(record.levelno, "not respond" in record.getMessage()) for record in said] == [(logging.WARNING, True)]
 
 
 # --- weights ----------------------------------------------------------------------------------------------------------
 
 
-async def test_weights_are_those_of_the_best_model_or_of_a_version(file: Path, fake: FakeNode) -> None:
+async def test_weights_returns_best_or_given_version_and_verifies_digest(file: Path, fake: FakeNode) -> None:
     _stands(fake, best=EvaluationView(1, Metrics(0.9, 0.3, 800)))
     for version in (None, 1):
         found = await _do(file, fake, lambda node, version=version: node.weights("loans", version))  # type: ignore[misc]
@@ -225,17 +225,17 @@ async def test_weights_are_those_of_the_best_model_or_of_a_version(file: Path, f
             name: tensor.tolist() for name, tensor in WEIGHTS.items()
         }
     fake.bytes[compute_digest(MODEL)] = MODEL[:-1] + b"x"
-    with pytest.raises(OperatorError, match=r"what the node gave is not the model of version 1"):
+    with pytest.raises(OperatorError, match=r"does not match version 1"):
         await _do(file, fake, lambda node: node.weights("loans"))
 
 
-async def test_a_study_without_a_model_has_no_weights(file: Path, fake: FakeNode) -> None:
-    _stands(fake, model=None, best=None, text="waits for approvals: it has 1 of 2")
-    with pytest.raises(OperatorError, match=r"loans has no model yet: it waits for approvals"):
+async def test_weights_fails_for_study_without_model(file: Path, fake: FakeNode) -> None:
+    _stands(fake, model=None, best=None, text="is waiting for approvals: it has 1 of 2")
+    with pytest.raises(OperatorError, match=r"loans has no model yet: it is waiting for approvals"):
         await _do(file, fake, lambda node: node.weights("loans"))
 
 
-# --- what can go wrong ------------------------------------------------------------------------------------------------
+# --- errors -----------------------------------------------------------------------------------------------------------
 
 
 def _uses(node: Node) -> list[Callable[[], object]]:
@@ -250,7 +250,7 @@ def _uses(node: Node) -> list[Callable[[], object]]:
     ]
 
 
-async def test_a_study_that_is_not_there(file: Path, fake: FakeNode) -> None:
+async def test_unknown_study_raises_operator_error(file: Path, fake: FakeNode) -> None:
     def use(node: Node) -> None:
         for each in _uses(node):
             with pytest.raises(OperatorError, match=r"^there is no study cats"):
@@ -259,22 +259,20 @@ async def test_a_study_that_is_not_there(file: Path, fake: FakeNode) -> None:
     await _do(file, fake, use)
 
 
-def test_a_node_that_does_not_run(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopped_node_and_missing_config_raise_errors(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PFL_CONFIG", str(file))
     for each in _uses(Node()):
-        with pytest.raises(NodeGoneError, match=r"does not answer .* is it running"):
+        with pytest.raises(NodeGoneError, match=r"does not respond .* running"):
             each()
     monkeypatch.setenv("P2PFL_CONFIG", str(file.parent / "none.toml"))
-    with pytest.raises(
-        OperatorError, match=r"none\.toml: can't be read .* name the file with --config or P2PFL_CONFIG"
-    ):
+    with pytest.raises(OperatorError, match=r"none\.toml: can't be read .* --config or P2PFL_CONFIG"):
         Node()
 
 
-def test_a_user_who_may_not_operate_the_node(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_suggests_sudo(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("appliance.http.unix.UnixConnection.connect", refuse)
-    with pytest.raises(OperatorError, match=r"^you may not operate the node of .*: run it with sudo"):
+    with pytest.raises(OperatorError, match=r"^permission denied .*sudo"):
         Node(file).studies()

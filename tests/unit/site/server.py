@@ -1,4 +1,4 @@
-"""A node's side of the site API, on a real socket and an event loop of its own."""
+"""The node's side of the site API, on a real socket and with its own event loop."""
 
 import asyncio
 import threading
@@ -22,7 +22,7 @@ MOST_BYTES = 4_000_000
 
 
 class Node:
-    """What a trainer sees of a node. The test is the node's participant."""
+    """Serves the site API to a trainer. The test plays the node's participant role."""
 
     def __init__(self, state: Path, clock: Clock = system_clock) -> None:
         self.socket = state / SOCKET
@@ -58,25 +58,25 @@ class Node:
             await self._stop.wait()
 
     def assign(self, order: WorkOrder) -> Assignment:
-        """Lay down work."""
+        """Enqueue a work order."""
         assignment = Assignment(order)
         self._loop.call_soon_threadsafe(self.desk._enqueue, assignment)
         return assignment
 
     def finished(self, assignment: Assignment, within_s: float = 60.0) -> WorkResult | None:
-        """Wait for what is handed in, as a node's thread does, but not for ever."""
+        """Block until the trainer submits its result, or the timeout expires."""
         return assignment._result.result(within_s)
 
     def end(self, assignment: Assignment, how: Ending) -> None:
-        """End work early."""
+        """Cancel an assignment."""
         self._loop.call_soon_threadsafe(assignment.cancel, how)
 
     def spare(self, **changes: object) -> None:
-        """Say what the trainer may do for itself."""
+        """Set the policy for local-only training; by default the node is idle and allows it."""
         self.desk.idle_policy = msgspec.structs.replace(IdlePolicy(may_train=True, is_idle=True), **changes)
 
     def standing(self) -> TrainerStatus:
-        """Return how it stands with the trainer."""
+        """Return the trainer's status as the node sees it."""
 
         async def ask() -> TrainerStatus:
             return self.desk.status()

@@ -1,4 +1,4 @@
-"""Any array arrives as it was, but for the rounding to float32, or it is refused by its name."""
+"""Conversion to float32: an array is unchanged except for rounding, or is rejected with an error that names it."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ from appliance.site.dtypes import to_float32
 
 
 def sent(value: Any) -> NDArray[np.float32]:
-    """Return what the node reads of one tensor."""
+    """Return a tensor as the node decodes it."""
     found: NDArray[np.float32] = safetensors.numpy.load(_encode_weights({"w": value}))["w"]
     assert found.dtype == np.float32
     return found
@@ -25,7 +25,7 @@ def sent(value: Any) -> NDArray[np.float32]:
 
 @st.composite
 def views(draw: st.DrawFn) -> NDArray[Any]:
-    """Return arrays as programs have them: transposed, cut, reversed, repeated, in Fortran's order, of other bytes."""
+    """Generate arrays of any real dtype, byte order and layout: transposed, Fortran, reversed, strided, broadcast."""
     dtype = draw(
         st.one_of(hnp.floating_dtypes(), hnp.integer_dtypes(), hnp.unsigned_integer_dtypes(), hnp.boolean_dtypes())
     )
@@ -46,7 +46,7 @@ def views(draw: st.DrawFn) -> NDArray[Any]:
 
 
 @given(views())
-def test_an_array_arrives_as_it_was_or_is_refused(array: NDArray[Any]) -> None:
+def test_array_round_trips_or_is_rejected(array: NDArray[Any]) -> None:
     values = [np.float32(0) if value == 0 else value for value in array.reshape(-1).tolist()]
     with np.errstate(all="ignore"):
         wanted = [np.float32(value) for value in values]
@@ -65,26 +65,26 @@ def test_an_array_arrives_as_it_was_or_is_refused(array: NDArray[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "why"),
+    ("value", "message"),
     [
-        (np.ones(3, complex), "holds complex128"),
-        (np.array(["a"]), "holds <U1"),
-        (np.array([None]), "holds object"),
-        (np.array(["2026-01-01"], "datetime64[D]"), r"holds datetime64\[D\]"),
-        (np.zeros(2, [("a", "f4")]), "holds "),
-        (np.ma.masked_array([1.0, 2.0], [True, False]), "has masked values"),
-        (np.array([1e39]), r"holds 1e\+39"),
-        (np.array([2**24 + 1]), "holds 16777217"),
-        (np.array([2**63 - 1]), "holds 9223372036854775807"),
-        (np.array([2**64 - 1], np.uint64), "holds 18446744073709551615"),
-        (torch.ones(2, dtype=torch.complex64), "holds complex64"),
-        (torch.eye(2).to_sparse(), "is sparse"),
-        (torch.empty(2, device="meta"), "is sparse, quantized or without numbers"),
-        (torch.tensor([2**24 + 1]), "holds 16777217"),
+        (np.ones(3, complex), "dtype complex128"),
+        (np.array(["a"]), "dtype <U1"),
+        (np.array([None]), "dtype object"),
+        (np.array(["2026-01-01"], "datetime64[D]"), r"dtype datetime64\[D\]"),
+        (np.zeros(2, [("a", "f4")]), "dtype "),
+        (np.ma.masked_array([1.0, 2.0], [True, False]), "masked values"),
+        (np.array([1e39]), r"contains 1e\+39"),
+        (np.array([2**24 + 1]), "contains 16777217"),
+        (np.array([2**63 - 1]), "contains 9223372036854775807"),
+        (np.array([2**64 - 1], np.uint64), "contains 18446744073709551615"),
+        (torch.ones(2, dtype=torch.complex64), "dtype complex64"),
+        (torch.eye(2).to_sparse(), "sparse"),
+        (torch.empty(2, device="meta"), "meta tensor"),
+        (torch.tensor([2**24 + 1]), "contains 16777217"),
     ],
 )
-def test_what_float32_can_not_hold_is_refused_by_name(value: Any, why: str) -> None:
-    with pytest.raises(OperatorError, match=rf"the tensor kernel .*{why}"):
+def test_unrepresentable_tensor_is_rejected_by_name(value: Any, message: str) -> None:
+    with pytest.raises(OperatorError, match=rf"the tensor kernel .*{message}"):
         to_float32("kernel", value)
 
 
@@ -102,11 +102,11 @@ def test_what_float32_can_not_hold_is_refused_by_name(value: Any, why: str) -> N
         torch.zeros(0, 3),
     ],
 )
-def test_tensors_of_pytorch_arrive_too(value: torch.Tensor) -> None:
+def test_torch_tensor_round_trips(value: torch.Tensor) -> None:
     np.testing.assert_array_equal(sent(value), np.array(value.tolist(), np.float32).reshape(value.shape))
 
 
-def test_tied_weights_arrive_twice() -> None:
+def test_tied_weights_are_encoded_under_both_names() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
     found = safetensors.numpy.load(_encode_weights({"first": tied, "second": tied}))
     np.testing.assert_array_equal(found["first"], found["second"])

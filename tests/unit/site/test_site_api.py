@@ -1,4 +1,4 @@
-"""The site API over its socket: what trains needs the client and NumPy, and whatever it sends is checked at once."""
+"""The site API over its Unix socket: the client, and the server's validation of submissions."""
 
 import subprocess
 import sys
@@ -42,7 +42,7 @@ def site(node: Node) -> Iterator[Site]:
 
 
 def base_of(node: Node) -> Digest:
-    """Let the node hold a model, with the state of a strategy in it."""
+    """Store a model that includes server optimizer state, and return its digest."""
     state = {f"{STATE_PREFIX}first/{name}": weights for name, weights in WEIGHTS.items()}
     return node.models.put(safetensors.numpy.save({**WEIGHTS, **state}))
 
@@ -55,14 +55,14 @@ def next_work(site: Site) -> Work:
     return next(site.work())
 
 
-def test_a_round_from_the_order_to_the_kept_update(node: Node, site: Site) -> None:
+def test_training_order_results_in_pending_update(node: Node, site: Site) -> None:
     base = base_of(node)
     assignment = node.assign(order("train", 7, base))
     work = next_work(site)
     assert (work.kind, work.round, work.base) == ("train", 7, base)
     assert (work.study["name"], work.study["training"]["learning_rate"]) == ("three", 0.001)
     assert (work.task, work.classes) == ("three 1", 3)
-    assert work.weights.keys() == WEIGHTS.keys(), "the strategy's state is nothing to train"
+    assert work.weights.keys() == WEIGHTS.keys(), "the strategy's state is stripped"
     assert work.progress(0.5) == ""
     assert assignment.fraction_done == 0.5
     counts = Counts.of_classes(np.eye(3, dtype=np.float32), np.arange(3), 3, 0.1)
@@ -84,7 +84,7 @@ def test_a_round_from_the_order_to_the_kept_update(node: Node, site: Site) -> No
     assert node.standing().absence is None
 
 
-def test_the_first_model_needs_no_samples_and_no_counts_and_says_what_it_is_of(node: Node, site: Site) -> None:
+def test_initial_model_is_submitted_with_task_and_without_samples(node: Node, site: Site) -> None:
     assignment = node.assign(WorkOrder("first", 0, None, Study("three")))
     work = next_work(site)
     assert (work.kind, work.base, work.task) == ("first", None, "")
@@ -95,13 +95,13 @@ def test_the_first_model_needs_no_samples_and_no_counts_and_says_what_it_is_of(n
     assert node.updates.weights.has(done.digest)
 
 
-def test_a_tally_takes_counts_and_no_weights(node: Node, site: Site) -> None:
+def test_evaluation_order_accepts_statistics_but_no_weights(node: Node, site: Site) -> None:
     assignment = node.assign(order("judge", 9, base_of(node)))
     work = next_work(site)
     counts = Counts.of_classes(np.eye(3, dtype=np.float32), np.arange(3), 3, 0.1)
     with pytest.raises(OperatorError, match="the model has 2 tensors, and 0 are expected"):
         site.ask("PUT", f"/v1/work/{work.number}/update?samples=600", safetensors.numpy.save(WEIGHTS))
-    # A script need not know: the client leaves the weights out.
+    # The client omits the weights, so a script needs no special case.
     work.submit(WEIGHTS, samples=600, counts=counts, kept=counts + counts)
     done = node.finished(assignment)
     assert done is not None
@@ -111,8 +111,8 @@ def test_a_tally_takes_counts_and_no_weights(node: Node, site: Site) -> None:
         next_work(site).submit({}, samples=600)
 
 
-def test_a_script_that_trains_before_anything_is_to_be_trained_does_no_harm(node: Node, site: Site) -> None:
-    """Each study with ``exchange = "sum"`` begins so, and a script need not know."""
+def test_weights_submitted_in_statistics_round_are_dropped(node: Node, site: Site) -> None:
+    """Every study with ``exchange = "sum"`` starts with such a round, and a script needs no special case for it."""
     assignment = node.assign(order("describe", 1, base_of(node)))
     counts = Counts.of_classes(np.eye(3, dtype=np.float32), np.arange(3), 3, 0.1)
     next_work(site).submit(WEIGHTS, samples=600, counts=counts)
@@ -122,31 +122,31 @@ def test_a_script_that_trains_before_anything_is_to_be_trained_does_no_harm(node
     assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update")) == {}
 
 
-def test_a_script_may_name_the_weights_with_which_a_study_begins(node: Node, site: Site) -> None:
+def test_work_iterator_submits_given_initial_weights(node: Node, site: Site) -> None:
     first = node.assign(WorkOrder("first", 0, None, Study("three")))
     with ThreadPoolExecutor(1) as thread:
         work = thread.submit(next, site.work(first=WEIGHTS))
         done = node.finished(first)
         assert done is not None
-        assert node.updates.weights.require(done.digest, "the first model") == safetensors.numpy.save(WEIGHTS)
+        assert node.updates.weights.require(done.digest, "the initial model") == safetensors.numpy.save(WEIGHTS)
         node.assign(order("train", 1, base_of(node)))
         assert work.result(10).kind == "train"
 
 
-def test_a_state_dict_may_have_tied_weights_and_count_batches(node: Node, site: Site) -> None:
+def test_state_dict_with_tied_weights_and_batchnorm_round_trips(node: Node, site: Site) -> None:
     network = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Linear(3, 3))
     network[2].weight = network[0].weight
     node.assign(WorkOrder("first", 0, None, Study("three")))
     next_work(site).submit(network.state_dict())
     [digest] = node.updates.weights.digests()
-    node.models.put(node.updates.weights.require(digest, "the first model"))
+    node.models.put(node.updates.weights.require(digest, "the initial model"))
     node.assign(order("train", 1, digest))
     work = next_work(site)
     network.load_state_dict(work.weights)
     work.submit(network.state_dict(), samples=10)
 
 
-def test_a_script_may_wait_for_one_study(node: Node, site: Site) -> None:
+def test_work_iterator_filters_by_study(node: Node, site: Site) -> None:
     with ThreadPoolExecutor(1) as thread, Site(node.socket) as other:
         work = thread.submit(next, site.work("four"))
         until(lambda: node.desk._pending_polls == 1, "the script waits")
@@ -158,38 +158,38 @@ def test_a_script_may_wait_for_one_study(node: Node, site: Site) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "samples", "sentence"),
+    ("change", "samples", "message"),
     [
         ({"bias": np.zeros(4, np.float32)}, 10, "the tensor bias is not of shape [3]"),
         ({"bias": np.full(3, np.nan, np.float32)}, 10, "the tensor bias holds a value that is not finite"),
-        ({"bias": np.zeros(3, complex)}, 10, "the tensor bias holds complex128, and only real numbers travel"),
+        ({"bias": np.zeros(3, complex)}, 10, "the tensor bias has dtype complex128"),
         ({"more": np.zeros(3, np.float32)}, 10, "the model has 3 tensors, and 2 are expected"),
-        ({}, 0, "samples is missing: on how many training samples was this trained?"),
-        ({"bias": np.zeros(MOST_BYTES, np.float32)}, 10, "a model may have 4000000 bytes"),
+        ({}, 0, "samples is missing"),
+        ({"bias": np.zeros(MOST_BYTES, np.float32)}, 10, "exceeds 4000000 bytes"),
     ],
 )
-def test_what_does_not_fit_is_one_sentence_and_the_work_is_still_there(
-    node: Node, site: Site, change: Weights, samples: int, sentence: str
+def test_invalid_update_is_rejected_and_can_be_resubmitted(
+    node: Node, site: Site, change: Weights, samples: int, message: str
 ) -> None:
     assignment = node.assign(order("train", 1, base_of(node)))
     work = next_work(site)
     with pytest.raises(OperatorError) as refused:
         work.submit({**WEIGHTS, **change}, samples=samples)
-    assert sentence in str(refused.value)
+    assert message in str(refused.value)
     assert not assignment.is_done
-    assert not node.updates.weights.digests(), "nothing is left of it"
+    assert not node.updates.weights.digests(), "the rejected update is not stored"
     work.submit(WEIGHTS, samples=10)
     assert node.finished(assignment) is not None
 
 
-def test_counts_that_contradict_each_other_are_refused(node: Node, site: Site) -> None:
+def test_malformed_evaluation_statistics_are_rejected(node: Node, site: Site) -> None:
     node.assign(order("train", 1, base_of(node)))
     work = next_work(site)
-    with pytest.raises(OperatorError, match="the counts' length is wrong"):
+    with pytest.raises(OperatorError, match=r"statistics .* wrong length"):
         work.submit(WEIGHTS, samples=10, counts=b"rubbish")
 
 
-def test_an_ended_training_is_told_how_and_can_hand_in_nothing(node: Node, site: Site) -> None:
+def test_cancelled_work_reports_ending_and_rejects_submission(node: Node, site: Site) -> None:
     base = base_of(node)
     for how in ("pause", "stop"):
         assignment = node.assign(order("train", 1, base))
@@ -203,8 +203,8 @@ def test_an_ended_training_is_told_how_and_can_hand_in_nothing(node: Node, site:
     assert work.progress(0.2) == "stop", "another round is open"
 
 
-def test_other_work_in_the_same_round_is_not_taken_for_the_work_under_way(node: Node, site: Site) -> None:
-    """A round may be opened for another study, and a study's first model is made while a round is open."""
+def test_new_order_in_same_round_does_not_revive_cancelled_work(node: Node, site: Site) -> None:
+    """A round number can be reused for another study, and an initial model is created while a round is open."""
     training = node.assign(order("train", 1, base_of(node)))
     work = next_work(site)
     node.end(training, "pause")
@@ -216,7 +216,7 @@ def test_other_work_in_the_same_round_is_not_taken_for_the_work_under_way(node: 
     assert node.finished(first) is not None
 
 
-def test_a_failure_is_one_sentence_and_the_trainer_goes_on(node: Node, site: Site) -> None:
+def test_reported_failure_is_one_line_and_clears_after_success(node: Node, site: Site) -> None:
     assignment = node.assign(order("train", 1, base_of(node)))
     next_work(site).fail("row 17 has no\nlabel")
     with pytest.raises(OperatorError, match=r"^row 17 has no label$"):
@@ -229,15 +229,15 @@ def test_a_failure_is_one_sentence_and_the_trainer_goes_on(node: Node, site: Sit
     assert node.standing().absence is None
 
 
-def test_rows_that_may_tell_no_more_are_no_failure_of_the_task(node: Node, site: Site) -> None:
+def test_privacy_failure_raises_privacy_error(node: Node, site: Site) -> None:
     assignment = node.assign(order("train", 1, base_of(node)))
     next_work(site).fail("the budget is spent", why="privacy")
     with pytest.raises(PrivacyError, match=r"^the budget is spent$"):
         node.finished(assignment)
 
 
-def test_a_trainer_that_was_started_again_gets_the_same_work_again(node: Node) -> None:
-    """The first one dies while it waits, and then while it trains."""
+def test_restarted_trainer_receives_same_work_again(node: Node) -> None:
+    """One trainer dies while polling, and another while training."""
     waits = subprocess.Popen(
         [sys.executable, "-c", f"from appliance.site import Site; next(Site({str(node.socket)!r}).work())"]
     )
@@ -253,10 +253,10 @@ def test_a_trainer_that_was_started_again_gets_the_same_work_again(node: Node) -
     assert node.finished(assignment) is not None
 
 
-def test_without_a_trainer_the_node_says_so_after_a_while(tmp_path: Path) -> None:
+def test_silent_trainer_is_reported_absent_after_timeout(tmp_path: Path) -> None:
     now = 100.0
     with Node(tmp_path, lambda: Monotonic(now)) as node, Site(node.socket) as site:
-        assert node.standing().absence is None, "it may be on its way"
+        assert node.standing().absence is None, "it may still be starting"
         now += 21
         assert node.standing().absence == "trainer"
         node.assign(order("train", 1, base_of(node)))
@@ -268,11 +268,11 @@ def test_without_a_trainer_the_node_says_so_after_a_while(tmp_path: Path) -> Non
         assert node.standing().absence == "trainer"
 
 
-def test_a_client_waits_for_a_node_that_does_not_run_yet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_waits_for_node_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "RETRY_S", 0.01)
     socket, came = tmp_path / "site" / "site.sock", threading.Event()
     with Site(socket) as site:
-        with pytest.raises(NodeGoneError, match="does not answer"):
+        with pytest.raises(NodeGoneError, match="does not respond"):
             site.model("sha256:" + "0" * 64)
 
         def wait() -> None:
@@ -285,7 +285,7 @@ def test_a_client_waits_for_a_node_that_does_not_run_yet(tmp_path: Path, monkeyp
             assert came.wait(20)
 
 
-def test_a_waiting_trainer_goes_over_to_the_nodes_next_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_client_reconnects_after_node_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "RETRY_S", 0.01)
     with Site(tmp_path / "site" / "site.sock") as site, ThreadPoolExecutor(1) as thread:
         with Node(tmp_path) as node:
@@ -296,14 +296,14 @@ def test_a_waiting_trainer_goes_over_to_the_nodes_next_life(tmp_path: Path, monk
             assert work.result(10).round == 0
 
 
-def test_a_model_that_is_not_here_is_a_sentence(site: Site) -> None:
-    for digest, sentence in (("sha256:" + "0" * 64, "not on this node"), ("sha256:x", "matching regex")):
-        with pytest.raises(OperatorError, match=sentence):
+def test_unknown_or_malformed_model_digest_is_rejected(site: Site) -> None:
+    for digest, message in (("sha256:" + "0" * 64, "not on this node"), ("sha256:x", "matching regex")):
+        with pytest.raises(OperatorError, match=message):
             site.model(digest)
 
 
-def test_the_client_imports_neither_torch_nor_the_daemon() -> None:
-    """An existing script, with an environment of its own, needs NumPy and safetensors only."""
+def test_client_imports_neither_torch_nor_daemon_dependencies() -> None:
+    """A user's script, in its own environment, needs only NumPy and safetensors."""
     program = (
         "import sys, appliance.site.client; "
         "print(*sorted({name.split('.')[0] for name in sys.modules} & {'torch', 'aiohttp', 'msgspec', 'cryptography'}))"
@@ -312,5 +312,5 @@ def test_the_client_imports_neither_torch_nor_the_daemon() -> None:
     assert ran.stdout.strip() == ""
 
 
-def test_the_names_that_a_strategy_uses_are_known_to_the_client() -> None:
+def test_client_uses_same_strategy_prefix_as_server() -> None:
     assert client.STRATEGY_PREFIX == STATE_PREFIX

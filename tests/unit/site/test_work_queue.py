@@ -1,4 +1,4 @@
-"""Where a node lays down work for its trainer."""
+"""The queue of work orders between a node and its trainer."""
 
 import asyncio
 from pathlib import Path
@@ -8,7 +8,7 @@ from appliance.site.work_queue import WorkQueue
 from appliance.storage.evaluations import EvaluationStore
 
 
-async def test_nobody_waits_for_work_once_the_node_ends(tmp_path: Path) -> None:
+async def test_close_releases_pending_polls(tmp_path: Path) -> None:
     desk = WorkQueue(lambda: Monotonic(0.0), EvaluationStore(tmp_path / "judgements"))
 
     async def close() -> None:

@@ -1,4 +1,4 @@
-"""Data that is not in memory, or augmented, trains the same model again, and after a break."""
+"""Lazily loaded and augmented datasets train reproducibly, also when training is resumed."""
 
 import random
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from tests.unit.trainer.test_any_model import ROWS, SETTINGS, Brought, Tied, equ
 
 
 class Files:
-    """A data set that can't be in memory, and is read row by row; ``noise`` augments each row."""
+    """A lazily loaded dataset that records its reads; ``noise`` augments each sample."""
 
     def __init__(self, noise: Callable[[], float] = lambda: 0.0) -> None:
         self._rows = rows()
@@ -30,14 +30,14 @@ class Files:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_rows_that_are_read_when_they_are_needed_train_the_same_model(workers: int) -> None:
+def test_lazy_dataset_trains_same_model_as_in_memory_data(workers: int) -> None:
     files = Files()
     assert equal(trained(Brought(Tied, Stored(files, workers))), trained(Brought(Tied)))
     assert workers or sorted(files.read) == sorted([*range(ROWS)] * 2)
 
 
-def test_few_held_out_rows_are_in_memory_at_once() -> None:
-    """Whatever there is to judge by."""
+def test_evaluation_prefetches_bounded_number_of_samples() -> None:
+    """The bound is independent of the size of the validation set."""
     held: list[int] = []
 
     class Many(Files):
@@ -66,7 +66,7 @@ def test_few_held_out_rows_are_in_memory_at_once() -> None:
 @pytest.mark.parametrize(
     "noise", [lambda: float(torch.randn(())), lambda: float(np.random.normal()), lambda: random.gauss(0, 1)]
 )
-def test_augmented_rows_are_the_same_again_and_after_a_break(noise: Callable[[], float], workers: int) -> None:
+def test_augmentation_is_reproducible_across_runs_and_resume(noise: Callable[[], float], workers: int) -> None:
     task = Brought(Tied, Stored(Files(noise), workers))
     first = trained(task)
     assert not equal(first, trained(Brought(Tied)))

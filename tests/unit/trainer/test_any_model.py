@@ -1,4 +1,4 @@
-"""What people bring: each kind of network and optimizer trains as it does without this product."""
+"""User-supplied networks and optimizers train exactly as they do in a plain PyTorch loop."""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -34,13 +34,13 @@ Optimizer = Callable[[Sequence[nn.Parameter]], torch.optim.Optimizer]
 
 
 def rows(seed: int = 0, count: int = ROWS) -> Samples:
-    """Return rows of four numbers and three classes: which of the first three numbers is the largest?"""
+    """Return samples with four features, labelled with the index of the largest of the first three."""
     features = torch.from_numpy(np.random.default_rng(seed).standard_normal((count, 4)).astype(np.float32))
     return Samples(features, features[:, :3].argmax(1))
 
 
 class Brought(Task):
-    """Somebody's network on these rows."""
+    """A task with a user-supplied network; ``hooks`` override attributes of ``Task``."""
 
     name = "brought"
     classes = 3
@@ -63,7 +63,7 @@ def trained(task: Task, settings: Training = SETTINGS, base: bytes | None = None
 
 
 def interrupted(task: Task, after: int) -> Arrays:
-    """Return the same of a training that ends after so many mini-batches, and goes on in another process."""
+    """Return the same for a training that stops after ``after`` batches and is resumed by a new trainer."""
     trainer, stop, states = Trainer(SETTINGS, task), threading.Event(), list[TrainingState]()
 
     def checkpoint(capture: Callable[[], TrainingState]) -> None:
@@ -81,7 +81,7 @@ def interrupted(task: Task, after: int) -> Arrays:
 def by_hand(
     task: Brought, optimizer: Optimizer, clip: float | None = None, schedule: Callable[[float], float] | None = None
 ) -> nn.Module:
-    """Return the network after the loop that everybody writes, on the same batches."""
+    """Return the network after a plain PyTorch training loop over the same batches."""
     torch.manual_seed(SETTINGS.seed)
     network, samples = task.network().train(), rows()
     steps = optimizer([parameter for parameter in network.parameters() if parameter.requires_grad])
@@ -99,7 +99,7 @@ def by_hand(
 
 
 def same(update: Arrays, network: nn.Module) -> bool:
-    """Tell whether the update is what the network has; a last bit may differ."""
+    """Return whether the update equals the network's tensors, up to rounding."""
     state = network.state_dict()
     return all(torch.allclose(torch.tensor(array), state[name], atol=1e-6) for name, array in update.items())
 
@@ -120,14 +120,14 @@ def frozen() -> nn.Module:
     return network
 
 
-def test_frozen_layers_stay_and_do_not_travel() -> None:
+def test_frozen_layers_are_excluded_from_update() -> None:
     update = trained(Brought(frozen))
     assert update.keys() == {"2.bias", "2.weight"}
     assert same(update, by_hand(Brought(frozen), adam))
 
 
 class Adapted(nn.Module):
-    """A frozen layer, and beside it two small matrices that are trained, as LoRA has it."""
+    """A frozen layer with a trainable low-rank adapter (LoRA)."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -140,14 +140,14 @@ class Adapted(nn.Module):
         return found
 
 
-def test_of_an_adapted_network_only_the_adapter_travels() -> None:
+def test_lora_update_contains_only_adapter() -> None:
     update = trained(Brought(Adapted))
     assert {name: array.shape for name, array in update.items()} == {"down": (4, 1), "up": (1, 3)}
     assert same(update, by_hand(Brought(Adapted), adam))
 
 
 class Experts(nn.Module):
-    """The batch chooses one of two layers. Another is there and never used, and one number has no dimension."""
+    """Routes each batch to one of two layers; also has an unused layer and a scalar parameter."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -159,14 +159,14 @@ class Experts(nn.Module):
         return found
 
 
-def test_a_parameter_that_a_batch_does_not_touch_stays_as_it_is() -> None:
+def test_parameter_without_gradient_is_unchanged() -> None:
     task = Brought(Experts)
     assert same(trained(task), by_hand(task, adam))
     assert equal(interrupted(task, 3), trained(task))
 
 
 class Tied(nn.Module):
-    """One matrix leads in and out, as a language model's embedding does."""
+    """Ties its input and output weights, like a language model's embedding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,14 +178,14 @@ class Tied(nn.Module):
         return found
 
 
-def test_tied_weights_stay_one() -> None:
+def test_tied_weights_appear_once_in_update() -> None:
     update = trained(Brought(Tied))
     assert update.keys() == {"inwards.bias", "inwards.weight", "outwards.bias"}
     assert same(update, by_hand(Brought(Tied), adam))
 
 
 class Turned(nn.Module):
-    """Gradients whose numbers lie otherwise in memory than the weights: transposed, repeated, and one for both."""
+    """Produces gradients whose memory layout differs from the weights': transposed, broadcast and shared."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -196,7 +196,7 @@ class Turned(nn.Module):
 
 
 @pytest.mark.parametrize("hooks", [{}, {"largest_gradient": 0.5}])
-def test_a_gradient_may_lie_in_memory_as_it_likes(hooks: dict[str, Any]) -> None:
+def test_gradient_with_any_memory_layout_is_applied_correctly(hooks: dict[str, Any]) -> None:
     task = Brought(Turned, **hooks)
     assert same(trained(task), by_hand(task, adam, hooks.get("largest_gradient")))
 
@@ -206,7 +206,7 @@ def normalised(momentum: float | None = 0.1) -> nn.Module:
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
-def test_batchnorm_trains_as_ever_and_repeats_itself(momentum: float | None) -> None:
+def test_batchnorm_matches_reference_and_is_reproducible(momentum: float | None) -> None:
     task = Brought(partial(normalised, momentum))
     update = trained(task)
     assert same(update, by_hand(task, adam))
@@ -217,7 +217,7 @@ def test_batchnorm_trains_as_ever_and_repeats_itself(momentum: float | None) -> 
     assert equal(interrupted(task, BATCHES + 1), update)
 
 
-def test_the_statistics_of_batchnorm_are_averaged() -> None:
+def test_fedavg_averages_batchnorm_statistics() -> None:
     sites = [trained(Brought(normalised, rows(seed, count))) for seed, count in ((0, 41), (5, 123))]
     layout = Trainer(SETTINGS, Brought(normalised)).layout
     mean = FedAvg(layout)
@@ -228,8 +228,8 @@ def test_the_statistics_of_batchnorm_are_averaged() -> None:
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
-def test_a_server_optimizer_takes_no_steps_with_statistics(name: Any) -> None:
-    """A number that is 0 at this site brings the variance to 0 within some rounds; a step of its own would go on."""
+def test_server_optimizer_does_not_step_batchnorm_statistics(name: Any) -> None:
+    """A constant feature drives the running variance to 0; an optimizer step would overshoot it."""
     trainer = Trainer(SETTINGS, Brought(normalised, Samples(torch.zeros(ROWS, 4), rows().targets)))
     model = trainer.initial_model()
     for round_ in range(1, 9):
@@ -244,7 +244,7 @@ def test_a_server_optimizer_takes_no_steps_with_statistics(name: Any) -> None:
         assert trainer.evaluate(model).samples == 200
 
 
-def test_a_variance_that_rounding_brought_below_0_is_0() -> None:
+def test_negative_running_variance_is_clamped_to_zero() -> None:
     trainer = Trainer(SETTINGS, Brought(normalised))
     arrays = {name: array.copy() for name, array in parse(trainer.initial_model(), trainer.layout).items()}
     arrays["1.running_var"][:] = 0.0
@@ -253,12 +253,12 @@ def test_a_variance_that_rounding_brought_below_0_is_0() -> None:
     assert trainer.evaluate(serialize(arrays, trainer.layout)) == expected
 
 
-def test_a_single_row_that_is_left_over_is_no_batch_of_its_own() -> None:
+def test_single_leftover_sample_does_not_form_own_batch() -> None:
     assert trained(Brought(normalised, rows(count=21)))
 
 
-def test_check_tries_the_last_batch_too() -> None:
-    """Three rows are left over, and the second part of them has one: no site could ever end a round."""
+def test_dry_run_also_tries_last_batch() -> None:
+    """The last batch has three samples, so its second micro-batch has one, and every round would fail in BatchNorm."""
     task = Brought(normalised, rows(count=SETTINGS.batch_size + 3), parts=2)
     trainer = Trainer(SETTINGS, task)
     with pytest.raises(ValueError, match="more than 1 value per channel"):
@@ -271,7 +271,7 @@ def dropping() -> nn.Module:
     return nn.Sequential(nn.Linear(4, 16), nn.Dropout(0.5), nn.ReLU(), nn.Linear(16, 3))
 
 
-def test_dropout_gives_the_same_bytes_twice_and_after_a_break() -> None:
+def test_dropout_is_reproducible_across_runs_and_resume() -> None:
     task = Brought(dropping)
     first = trained(task)
     torch.manual_seed(7)
@@ -279,8 +279,8 @@ def test_dropout_gives_the_same_bytes_twice_and_after_a_break() -> None:
     assert equal(interrupted(task, 3), first)
 
 
-def test_a_network_that_is_all_frozen_is_refused() -> None:
-    with pytest.raises(OperatorError, match="the task brought: no parameter of its network is trained"):
+def test_fully_frozen_network_is_rejected() -> None:
+    with pytest.raises(OperatorError, match=r"task brought: .* no trainable parameter"):
         Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3).requires_grad_(requires_grad=False)))
 
 
@@ -295,7 +295,7 @@ def test_a_network_that_is_all_frozen_is_refused() -> None:
         partial(torch.optim.RMSprop, lr=SETTINGS.learning_rate),
     ],
 )
-def test_ones_own_optimizer_with_schedule_clipping_and_parts(optimizer: Optimizer) -> None:
+def test_custom_optimizer_with_schedule_and_clipping_matches_reference(optimizer: Optimizer) -> None:
     task = Brought(
         Experts,
         optimizer=lambda parameters, _: optimizer(parameters),
@@ -307,19 +307,19 @@ def test_ones_own_optimizer_with_schedule_clipping_and_parts(optimizer: Optimize
     assert equal(interrupted(task, BATCHES + 2), update)
 
 
-def test_a_batch_in_parts_is_the_batch() -> None:
+def test_gradient_accumulation_matches_full_batch() -> None:
     whole, parts = trained(Brought(Tied)), trained(Brought(Tied, parts=3))
     assert all(np.allclose(whole[name], parts[name], atol=1e-5) for name in whole)
 
 
-def test_class_weights_belong_into_the_loss() -> None:
+def test_class_weighted_loss_matches_reference() -> None:
     task = Brought(Tied, loss=nn.CrossEntropyLoss(torch.tensor([20.0, 1.0, 1.0])))
     assert same(trained(task), by_hand(task, adam))
     assert not equal(trained(task), trained(Brought(Tied)))
 
 
 class Half(nn.Module):
-    """Computes in bfloat16, as autocast does it, and keeps its weights in float32."""
+    """Computes in bfloat16 under autocast, with float32 weights."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -332,7 +332,7 @@ class Half(nn.Module):
         return found
 
 
-def test_bfloat16_by_autocast_or_in_the_weights() -> None:
+def test_bfloat16_trains_with_autocast_or_bfloat16_weights() -> None:
     assert same(trained(Brought(Half)), by_hand(Brought(Half), adam))
     trainer = Trainer(SETTINGS, Brought(lambda: nn.Sequential(nn.Linear(4, 3), nn.ReLU()).bfloat16(), inputs=_halved))
     update = trainer.train(trainer.initial_model(), round=1, stop=GO)
@@ -346,7 +346,7 @@ def _halved(features: Tensor) -> Tensor:
 
 
 class OwnLoop(Brought):
-    """Takes four steps on all rows."""
+    """A custom training loop with four full-batch steps."""
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
         steps, samples = adam(network.parameters()), rows()
@@ -357,7 +357,7 @@ class OwnLoop(Brought):
             tell((step + 1) / 4)
 
 
-def test_a_loop_of_ones_own_tells_the_node_how_far_it_is_and_ends_when_it_is_told(tmp_path: Path) -> None:
+def test_custom_loop_reports_progress_and_can_be_paused(tmp_path: Path) -> None:
     trainer = Trainer(SETTINGS, OwnLoop(Tied))
     base = trainer.initial_model()
     session = Session(trainer, 9.0, tmp_path, system_clock, report_interval_s=0.0)
@@ -376,7 +376,7 @@ def test_a_loop_of_ones_own_tells_the_node_how_far_it_is_and_ends_when_it_is_tol
 
 
 class InDouble(Brought):
-    """Trains by a loop of its own, in double precision: PyTorch puts other tensors into the place of the buffers."""
+    """A custom training loop in double precision; the conversion replaces the buffer tensors."""
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
         network.double()
@@ -388,14 +388,14 @@ class InDouble(Brought):
         self.left = {name: tensor.clone() for name, tensor in network.state_dict().items()}
 
 
-def test_what_the_network_holds_after_a_loop_of_ones_own_is_what_travels() -> None:
+def test_update_contains_buffers_replaced_by_custom_loop() -> None:
     task = InDouble(normalised)
     for name, array in trained(task).items():
         np.testing.assert_array_equal(array, task.left[name].numpy(), name)
 
 
 class Exact(nn.Module):
-    """Has whole numbers that float32 can't hold, and that nobody trains."""
+    """Has integer buffers whose values float32 can't represent."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -409,17 +409,15 @@ class Exact(nn.Module):
         return self.layer(rows * odd)  # type: ignore[no-any-return]
 
 
-@pytest.mark.parametrize("make", [Exact, lambda: nn.Linear(4, 3).double()], ids=["whole numbers", "double precision"])
-def test_an_interrupted_training_goes_on_with_the_very_numbers(make: Callable[[], nn.Module]) -> None:
+@pytest.mark.parametrize("make", [Exact, lambda: nn.Linear(4, 3).double()], ids=["integers", "double precision"])
+def test_resume_restores_values_that_float32_cannot_represent(make: Callable[[], nn.Module]) -> None:
     dtype = next(make().parameters()).dtype
     task = Brought(make, inputs=lambda features: features.to(dtype))
     assert equal(interrupted(task, 7), trained(task))
 
 
-def test_complex_weights_are_refused_by_name() -> None:
-    with pytest.raises(
-        OperatorError, match=r"tensor (weight|bias) holds torch\.complex64, and only real numbers travel"
-    ):
+def test_complex_weights_are_rejected_by_name() -> None:
+    with pytest.raises(OperatorError, match=r"tensor (weight|bias) has dtype torch\.complex64"):
         Trainer(SETTINGS, Brought(lambda: nn.Linear(4, 3, dtype=torch.complex64)))
 
 
@@ -439,7 +437,7 @@ class Mixed(nn.Module):
         return inputs
 
 
-def test_adam_gives_its_kernel_one_dtype_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fused_adam_is_called_with_one_dtype_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = by_hand(Brought(Mixed), partial(adam, fused=True)).float()
     kernel = torch._fused_adam_
 
@@ -452,7 +450,7 @@ def test_adam_gives_its_kernel_one_dtype_at_a_time(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.int8, torch.bool])
-def test_rows_of_any_dtype_are_trained_on_and_told_apart(dtype: torch.dtype) -> None:
+def test_features_of_any_dtype_train_and_affect_config_digest(dtype: torch.dtype) -> None:
     def task(sign: int) -> Task:
         samples = Samples((sign * rows().features).relu().to(dtype), rows().targets)
         return Brought(lambda: nn.Linear(4, 3), samples, held_out=samples, inputs=Tensor.float)
@@ -465,7 +463,7 @@ def test_rows_of_any_dtype_are_trained_on_and_told_apart(dtype: torch.dtype) -> 
     )
 
 
-def test_a_metric_that_few_rows_have_stays_at_the_site() -> None:
+def test_metric_defined_for_too_few_samples_is_not_shared() -> None:
     def of_first(count: int) -> Callable[[Tensor, Tensor], Tensor]:
         return lambda _, targets: torch.where(torch.arange(len(targets)) < count, 4711.0, torch.nan)
 

@@ -1,4 +1,4 @@
-"""What a site's operator has approved is a file of each study, and holds for that very study."""
+"""Study approvals: one file per study, bound to the study's digest."""
 
 import errno
 import functools
@@ -22,10 +22,10 @@ def approvals(tmp_path: Path) -> Approvals:
     return Approvals(tmp_path, "ask")
 
 
-def test_a_study_is_approved_until_that_is_taken_back(approvals: Approvals, tmp_path: Path) -> None:
+def test_study_is_approved_until_approval_is_removed(approvals: Approvals, tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"not approved the study loans.*study show loans.*study approve loans"):
         approvals.require(STUDY)
-    approvals.remove(STUDY)  # none is fine
+    approvals.remove(STUDY)  # removing a missing approval is not an error
     approvals.add(STUDY, "alice")
     approvals.require(STUDY)
     [file] = (tmp_path / APPROVALS_DIR).iterdir()
@@ -36,10 +36,8 @@ def test_a_study_is_approved_until_that_is_taken_back(approvals: Approvals, tmp_
         approvals.require(STUDY)
 
 
-def test_a_removal_that_the_disk_did_not_take_is_made_durable_when_it_is_asked_for_again(
-    approvals: Approvals, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else a refused study would train again after a power loss."""
+def test_retried_removal_syncs_again_after_fsync_failure(approvals: Approvals, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a refused study could train again after a power loss."""
     approvals.add(STUDY, "alice")
     synced: list[int] = []
 
@@ -70,20 +68,20 @@ def test_a_removal_that_the_disk_did_not_take_is_made_durable_when_it_is_asked_f
         {"delivery": Delivery(window_s=0.0)},
     ],
 )
-def test_a_study_that_differs_in_one_setting_is_another_one(approvals: Approvals, change: dict[str, Any]) -> None:
+def test_approval_does_not_cover_study_with_any_changed_setting(approvals: Approvals, change: dict[str, Any]) -> None:
     approvals.add(STUDY, "alice")
     with pytest.raises(OperatorError, match="has not approved the study"):
         approvals.require(msgspec.structs.replace(STUDY, **change))
 
 
-def test_a_site_that_accepts_all_needs_no_file(tmp_path: Path) -> None:
+def test_accept_all_policy_needs_no_approval_file(tmp_path: Path) -> None:
     approvals = Approvals(tmp_path, "all")
     approvals.require(STUDY)
     approvals.add(STUDY, "alice")
     assert not any(tmp_path.iterdir())
 
 
-def test_the_trainers_user_can_read_an_approval_whatever_the_umask_is(approvals: Approvals, tmp_path: Path) -> None:
+def test_approval_is_world_readable_regardless_of_umask(approvals: Approvals, tmp_path: Path) -> None:
     before = os.umask(0o077)
     try:
         approvals.add(STUDY, "alice")
@@ -93,16 +91,14 @@ def test_the_trainers_user_can_read_an_approval_whatever_the_umask_is(approvals:
     assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o644, 0o755)
 
 
-def test_a_folder_that_can_not_be_written_is_a_sentence(approvals: Approvals, tmp_path: Path) -> None:
-    (tmp_path / APPROVALS_DIR).write_text("a file in its place")  # root may write to any folder, but not to this
+def test_unwritable_approvals_directory_raises_operator_error(approvals: Approvals, tmp_path: Path) -> None:
+    (tmp_path / APPROVALS_DIR).write_text("a file in its place")  # unlike permissions, this also stops root
     with pytest.raises(OperatorError) as refused:
         approvals.add(STUDY, "alice")
     assert str(refused.value) == f"{tmp_path / APPROVALS_DIR} can't be changed: File exists"
 
 
-def test_without_permission_the_sentence_says_what_to_do(
-    approvals: Approvals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_permission_error_suggests_sudo(approvals: Approvals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise PermissionError(13, "Permission denied")
 

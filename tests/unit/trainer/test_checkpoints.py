@@ -1,4 +1,4 @@
-"""Training that is cut short and goes on: when its checkpoint is written, which one is used, and when it is removed."""
+"""Training checkpoints: when they are written, used and removed."""
 
 import resource
 from collections.abc import Callable
@@ -21,11 +21,11 @@ from appliance.trainer.trainer import Trainer
 
 SETTINGS = Training(epochs=3, batch_size=10)
 BATCHES = 3 * 8
-"""Of the 72 samples in a twentieth of the digits."""
+"""Three epochs over the 72 samples of a twentieth of the digits."""
 
 
 class Site:
-    """The task's process, on a disk that outlives it; its clock counts mini-batches."""
+    """A task process whose directory survives restarts. Its clock advances one second per mini-batch."""
 
     def __init__(
         self, folder: Path, settings: Training = SETTINGS, shard: int = 0, *, checkpoint_s: float = 300.0
@@ -45,7 +45,7 @@ class Site:
     def train(
         self, round_: int = 1, *, after: int = 0, ending: Ending = "pause", do: Callable[[], None] = lambda: None
     ) -> bool:
-        """Train; after so many mini-batches do something and end it. Tell whether it was finished."""
+        """Train, and return whether it finished. After ``after`` mini-batches, call ``do`` and signal ``ending``."""
         end = self.now + after
 
         def tell(share: float, problem: str) -> Ending:
@@ -72,7 +72,7 @@ class Site:
 
 
 class PowerCutError(Exception):
-    """The process ends here: nothing after it is done."""
+    """Simulates an abrupt end of the process."""
 
 
 def power_cut() -> None:
@@ -86,7 +86,7 @@ def uninterrupted(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     return site.weights
 
 
-def test_a_paused_training_goes_on_in_another_process_to_the_same_bytes(tmp_path: Path, uninterrupted: bytes) -> None:
+def test_paused_training_resumes_in_new_process_with_identical_result(tmp_path: Path, uninterrupted: bytes) -> None:
     site = Site(tmp_path)
     assert not site.train(after=11)
     assert site.checkpoint == (1, 1, 3)
@@ -97,7 +97,7 @@ def test_a_paused_training_goes_on_in_another_process_to_the_same_bytes(tmp_path
     assert again.weights == uninterrupted
 
 
-def test_also_in_the_same_process_and_however_often(tmp_path: Path, uninterrupted: bytes) -> None:
+def test_repeated_pauses_in_same_process_give_identical_result(tmp_path: Path, uninterrupted: bytes) -> None:
     site = Site(tmp_path)
     for _ in range(4):
         assert not site.train(after=5)
@@ -106,18 +106,18 @@ def test_also_in_the_same_process_and_however_often(tmp_path: Path, uninterrupte
     assert site.weights == uninterrupted
 
 
-def test_a_checkpoint_is_written_as_often_as_is_set(tmp_path: Path, uninterrupted: bytes) -> None:
+def test_checkpoint_is_written_at_configured_interval(tmp_path: Path, uninterrupted: bytes) -> None:
     site = Site(tmp_path, checkpoint_s=9.0)
     with pytest.raises(PowerCutError):
         site.train(after=23, do=power_cut)
     assert site.checkpoint == (1, 2, 2), "after 9 and 18 mini-batches"
     again = Site(tmp_path, checkpoint_s=1e6)
     assert again.train()
-    assert again.progress[0] == pytest.approx(19 / BATCHES), "how often it is written says nothing about the training"
+    assert again.progress[0] == pytest.approx(19 / BATCHES), "changing the interval does not invalidate the checkpoint"
     assert again.weights == uninterrupted
 
 
-def test_without_checkpoints_a_paused_training_begins_anew(tmp_path: Path, uninterrupted: bytes) -> None:
+def test_paused_training_starts_over_when_checkpoints_are_disabled(tmp_path: Path, uninterrupted: bytes) -> None:
     site = Site(tmp_path, checkpoint_s=0.0)
     assert not site.train(after=11)
     assert site.checkpoint is None
@@ -125,14 +125,14 @@ def test_without_checkpoints_a_paused_training_begins_anew(tmp_path: Path, unint
     assert site.weights == uninterrupted
 
 
-def test_a_training_that_is_of_no_use_leaves_no_checkpoint(tmp_path: Path) -> None:
+def test_stopped_training_leaves_no_checkpoint(tmp_path: Path) -> None:
     site = Site(tmp_path)
     assert not site.train(after=11, ending="stop")
     assert site.checkpoint is None
 
 
 @pytest.mark.parametrize("change", ["round", "settings", "shard", "base"])
-def test_a_checkpoint_of_another_training_is_dropped(tmp_path: Path, change: str) -> None:
+def test_checkpoint_from_different_training_is_discarded(tmp_path: Path, change: str) -> None:
     site = Site(tmp_path)
     assert not site.train(after=11)
     settings = Training(epochs=3, batch_size=10, learning_rate=2e-3) if change == "settings" else SETTINGS
@@ -144,7 +144,7 @@ def test_a_checkpoint_of_another_training_is_dropped(tmp_path: Path, change: str
     assert again.checkpoint is None
 
 
-def test_a_damaged_checkpoint_is_said_and_training_begins_anew(
+def test_corrupt_checkpoint_is_quarantined_and_training_starts_over(
     tmp_path: Path, uninterrupted: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     site = Site(tmp_path)
@@ -153,13 +153,13 @@ def test_a_damaged_checkpoint_is_said_and_training_begins_anew(
     file.write_bytes(file.read_bytes()[:-1])
     again = Site(tmp_path)
     assert again.train()
-    assert f"{file} is damaged; it is kept as checkpoint.unreadable" in caplog.text
+    assert f"{file} is corrupt; it was moved to checkpoint.unreadable" in caplog.text
     assert again.progress[0] < 2 / BATCHES
     assert again.weights == uninterrupted
 
 
-def test_a_checkpoint_that_can_not_be_used_is_tried_once(tmp_path: Path, uninterrupted: bytes) -> None:
-    """Whole, and of this training by all that it says: another version of the program put other tensors in it."""
+def test_unusable_checkpoint_is_tried_only_once(tmp_path: Path, uninterrupted: bytes) -> None:
+    """The checksum and header are valid, but another version of the program wrote different tensors."""
     site = Site(tmp_path)
     assert not site.train(after=11)
     found = site.store.load()
@@ -172,7 +172,7 @@ def test_a_checkpoint_that_can_not_be_used_is_tried_once(tmp_path: Path, uninter
     assert site.weights == uninterrupted
 
 
-def test_a_full_disk_is_told_and_training_goes_on(tmp_path: Path, uninterrupted: bytes) -> None:
+def test_checkpoint_write_failure_is_reported_and_training_continues(tmp_path: Path, uninterrupted: bytes) -> None:
     site = Site(tmp_path, checkpoint_s=7.0)
     previous = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, previous[1]))
@@ -183,5 +183,5 @@ def test_a_full_disk_is_told_and_training_goes_on(tmp_path: Path, uninterrupted:
     said = [problem for problem in dict.fromkeys(site.problems) if problem]
     assert len(said) == 1
     assert str(tmp_path / "checkpoint" / "checkpoint") in said[0]
-    assert site.problems[-1] == "", "the last one could be written"
+    assert site.problems[-1] == "", "the last checkpoint was written"
     assert site.weights == uninterrupted

@@ -1,4 +1,4 @@
-"""A thread that computes in the background yields to all others, and keeps what its operator has chosen."""
+"""Background threads lower their CPU priority, and keep the scheduling policy that the operator chose."""
 
 import os
 import platform
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 def _in_background(look: Callable[[], T], niceness: int = 5) -> T:
-    """Return what a thread sees of itself that computes in the background."""
+    """Return the result of calling ``probe`` in a thread with background priority."""
     found: list[T] = []
 
     def work() -> None:
@@ -31,13 +31,13 @@ def _in_background(look: Callable[[], T], niceness: int = 5) -> T:
     return found[0]
 
 
-@pytest.mark.parametrize("may_have_slices", [True, False])
-def test_niceness_is_added_to_the_processes_own(*, may_have_slices: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set to a fixed value it would be lower than that of a process under ``nice -n 10``: only root may do that.
+@pytest.mark.parametrize("slices_allowed", [True, False])
+def test_niceness_is_relative_to_process_niceness(*, slices_allowed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An absolute value could be below that of a process under ``nice -n 10``, which only root may set.
 
-    A filter of system calls may answer the wish for slices with an error.
+    It must also work if a seccomp filter rejects the request for a longer time slice.
     """
-    if not may_have_slices:
+    if not slices_allowed:
         no_such_call = dict.fromkeys(cpu_priority._SCHED_SETATTR, 100_000)
         monkeypatch.setattr(cpu_priority, "_SCHED_SETATTR", no_such_call)
     mine = os.getpriority(os.PRIO_PROCESS, 0)
@@ -47,7 +47,7 @@ def test_niceness_is_added_to_the_processes_own(*, may_have_slices: bool, monkey
 
 
 def _slice_s() -> float | None:
-    """Return the calling thread's slice, as the kernel shows it; None if this kernel does not."""
+    """Return the calling thread's time slice, or None if the kernel does not expose it."""
     shown = Path(f"/proc/self/task/{threading.get_native_id()}/sched")
     found = re.search(r"^se\.slice *: *(\d+)$", shown.read_text() if shown.exists() else "", re.MULTILINE)
     return None if found is None else int(found[1]) / 1e9
@@ -55,19 +55,19 @@ def _slice_s() -> float | None:
 
 @pytest.mark.skipif(
     tuple(map(int, platform.release().split(".")[:2])) < (6, 12) or _slice_s() is None,
-    reason="this kernel has no slices of a thread's own, or does not show them",
+    reason="this kernel has no per-thread time slices, or does not expose them",
 )
-def test_who_computes_in_the_background_has_long_slices_and_the_others_do_not() -> None:
+def test_only_background_thread_gets_long_time_slice() -> None:
     assert _in_background(_slice_s) == TIME_SLICE_S
     other = _in_background(_slice_s, niceness=0)
     assert other is not None
     assert other < TIME_SLICE_S
 
 
-def test_who_computes_in_the_background_keeps_the_policy_that_the_operator_chose() -> None:
+def test_background_thread_keeps_scheduling_policy() -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     try:
-        told = _in_background(lambda: os.sched_getscheduler(0))  # a thread inherits the policy of who starts it
+        told = _in_background(lambda: os.sched_getscheduler(0))  # a thread inherits its creator's policy
     finally:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
     assert told == os.SCHED_BATCH

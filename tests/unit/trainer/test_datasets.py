@@ -1,4 +1,4 @@
-"""The embedded digits, and MNIST by way of the prepared file."""
+"""Loading the bundled digits, and preparing and caching MNIST."""
 
 import hashlib
 import os
@@ -14,9 +14,8 @@ import pytest
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.settings import Data
 from appliance.trainer import datasets
-from appliance.trainer import shards as examples
 from appliance.trainer.prepare import prepare
-from appliance.trainer.shards import Examples
+from appliance.trainer.shards import Examples, read_shard
 from tests.unit.trainer.mnist import ROOT, needs_mnist
 
 RAW = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
@@ -25,7 +24,7 @@ TRAINING, HELD_OUT = 60, 20
 
 @pytest.fixture
 def tiny_mnist(tmp_path: Path) -> Path:
-    """Return a data folder with 60 and 20 images in MNIST's files (http://yann.lecun.com/exdb/mnist/, IDX format)."""
+    """Return a directory with 60 training and 20 test images in MNIST's IDX format (http://yann.lecun.com/exdb/mnist/)."""
     raw = tmp_path / "data" / "MNIST" / "raw"
     raw.mkdir(parents=True)
     random = np.random.default_rng(0)
@@ -40,7 +39,7 @@ def tiny_mnist(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def in_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Prepare in this process: a child takes seconds to import torch, and two tests with one are enough."""
+    """Prepare in this process: a child takes seconds to import torch, and two other tests cover that path."""
     monkeypatch.setattr(datasets, "_run_prepare", prepare)
 
 
@@ -49,7 +48,7 @@ def rows(part: Examples) -> set[bytes]:
     return {image.tobytes() for image in part.images}
 
 
-def test_the_digits_are_the_file_that_the_script_made(tmp_path: Path) -> None:
+def test_bundled_digits_have_expected_digest_and_split(tmp_path: Path) -> None:
     digest = hashlib.sha256(datasets._DIGITS.read_bytes()).hexdigest()
     assert digest == "695cc13f82b75e8c6d220b28ec4d7e7a4f7b524e0ce356dd8ed66efcd79eefdf"
     shard = datasets.load(Data(), tmp_path)
@@ -60,7 +59,7 @@ def test_the_digits_are_the_file_that_the_script_made(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_digits_shards_share_the_training_set_and_the_held_out_set(tmp_path: Path) -> None:
+def test_digit_shards_partition_training_and_validation_sets(tmp_path: Path) -> None:
     shards = [datasets.load(Data(shard=number, shards=5, alpha=0.5), tmp_path) for number in range(5)]
     whole = datasets.load(Data(), tmp_path)
     assert [shard.number for shard in shards] == [0, 1, 2, 3, 4]
@@ -70,14 +69,14 @@ def test_the_digits_shards_share_the_training_set_and_the_held_out_set(tmp_path:
     assert set.union(*(rows(shard.held_out) for shard in shards)) == rows(whole.held_out)
 
 
-def test_more_shards_than_digits_are_refused_by_key(tmp_path: Path) -> None:
-    with pytest.raises(OperatorError, match=r"data\.shards is 2000, and digits has only 1437"):
+def test_too_many_shards_error_names_data_shards(tmp_path: Path) -> None:
+    with pytest.raises(OperatorError, match=r"data\.shards is 2000, .* digits has only 1437"):
         datasets.load(Data(shards=2000), tmp_path)
-    with pytest.raises(OperatorError, match=r"data\.shards is 361, and digits has only 360 held-out images"):
+    with pytest.raises(OperatorError, match=r"data\.shards is 361, .* digits has only 360"):
         datasets.load(Data(shards=361), tmp_path)
 
 
-def test_mnist_is_prepared_once_and_then_read(
+def test_mnist_is_prepared_once_and_then_cached(
     tiny_mnist: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = Data(source="mnist", path=tiny_mnist, shard=1, shards=3, seed=5)
@@ -92,9 +91,7 @@ def test_mnist_is_prepared_once_and_then_read(
 
 
 @pytest.mark.usefixtures("in_process")
-def test_mnist_is_prepared_again_for_other_settings_other_data_and_after_damage(
-    tiny_mnist: Path, tmp_path: Path
-) -> None:
+def test_mnist_cache_is_rebuilt_after_corruption_or_changed_input(tiny_mnist: Path, tmp_path: Path) -> None:
     cache = tmp_path / "cache"
     data = Data(source="mnist", path=tiny_mnist, shards=3)
     first = datasets.load(data, cache)
@@ -112,9 +109,7 @@ def test_mnist_is_prepared_again_for_other_settings_other_data_and_after_damage(
 
 
 @pytest.mark.parametrize("gone", [".", "MNIST/raw", *(f"MNIST/raw/{name}" for name in RAW)])
-def test_missing_data_are_an_error_that_names_the_key_and_what_is_expected(
-    tiny_mnist: Path, tmp_path: Path, gone: str
-) -> None:
+def test_missing_mnist_file_error_names_key_and_expected_files(tiny_mnist: Path, tmp_path: Path, gone: str) -> None:
     shutil.move(tiny_mnist / gone, tmp_path / "elsewhere")
     with pytest.raises(
         OperatorError, match=r"data\.path: .*ubyte can't be read.*four uncompressed IDX files"
@@ -126,28 +121,26 @@ def test_missing_data_are_an_error_that_names_the_key_and_what_is_expected(
 
 @pytest.mark.usefixtures("in_process")
 @pytest.mark.parametrize("name", RAW)
-def test_damaged_data_are_an_error_that_names_the_key_and_leave_no_file(
-    tiny_mnist: Path, tmp_path: Path, name: str
-) -> None:
+def test_truncated_mnist_file_is_rejected_and_not_cached(tiny_mnist: Path, tmp_path: Path, name: str) -> None:
     file = tiny_mnist / "MNIST" / "raw" / name
     file.write_bytes(file.read_bytes()[:-5])
-    with pytest.raises(OperatorError, match=r"data\.path: .* holds no MNIST that can be read") as caught:
+    with pytest.raises(OperatorError, match=r"data\.path: can't read MNIST") as caught:
         datasets.load(Data(source="mnist", path=tiny_mnist), tmp_path / "cache")
     assert "\n" not in str(caught.value)
     assert list((tmp_path / "cache").iterdir()) == []
 
 
-def test_what_the_child_process_complains_of_is_the_error(tiny_mnist: Path, tmp_path: Path) -> None:
+def test_error_from_prepare_subprocess_is_propagated(tiny_mnist: Path, tmp_path: Path) -> None:
     (tiny_mnist / "MNIST" / "raw" / RAW[0]).write_bytes(b"")
-    with pytest.raises(OperatorError, match=r"^data\.path: .* holds no MNIST that can be read: .+$"):
+    with pytest.raises(OperatorError, match=r"^data\.path: can't read MNIST from .*: .+$"):
         datasets.load(Data(source="mnist", path=tiny_mnist), tmp_path / "cache")
 
 
 @pytest.mark.usefixtures("in_process")
-def test_no_path_too_many_shards_and_a_cache_in_the_way_are_errors(tiny_mnist: Path, tmp_path: Path) -> None:
+def test_mnist_rejects_missing_path_too_many_shards_and_unusable_cache(tiny_mnist: Path, tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"data\.path is missing"):
         datasets.load(Data(source="mnist"), tmp_path)
-    with pytest.raises(OperatorError, match=r"data\.shards is 61, and mnist has only 60"):
+    with pytest.raises(OperatorError, match=r"data\.shards is 61, .* mnist has only 60"):
         datasets.load(Data(source="mnist", path=tiny_mnist, shards=61), tmp_path / "cache")
     (tmp_path / "file").touch()
     with pytest.raises(StateError, match="file"):
@@ -162,19 +155,19 @@ def test_no_path_too_many_shards_and_a_cache_in_the_way_are_errors(tiny_mnist: P
         (np.zeros((2, 784), np.uint8), np.zeros(2, np.uint8)),
         (np.zeros((2, 28, 28), np.float32), np.zeros(2, np.uint8)),
         (np.zeros((2, 28, 28), np.uint8), np.full(2, 10, np.uint8)),
-        pytest.param(np.zeros((28, 28), np.uint8), np.array(7, np.uint8), id="labels in no row"),
-        pytest.param(np.zeros((1, 28, 28), np.uint8), np.zeros((1, 1), np.uint8), id="labels in two rows"),
+        pytest.param(np.zeros((28, 28), np.uint8), np.array(7, np.uint8), id="scalar labels"),
+        pytest.param(np.zeros((1, 28, 28), np.uint8), np.zeros((1, 1), np.uint8), id="two-dimensional labels"),
     ],
 )
-def test_examples_that_are_none_can_not_exist(images: np.ndarray, labels: np.ndarray) -> None:
-    with pytest.raises(ValueError, match="not labelled images"):
+def test_examples_reject_invalid_images_or_labels(images: np.ndarray, labels: np.ndarray) -> None:
+    with pytest.raises(ValueError, match="expected uint8 images"):
         Examples(images, labels)
 
 
-def test_another_safetensors_file_is_no_shard(tmp_path: Path) -> None:
+def test_read_shard_rejects_other_safetensors_file(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes((2).to_bytes(8, "little") + b"{}")
-    with pytest.raises(ValueError, match="not a shard's file"):
-        examples.read_shard(tmp_path / "x")
+    with pytest.raises(ValueError, match="not a shard file"):
+        read_shard(tmp_path / "x")
 
 
 def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
@@ -187,7 +180,7 @@ def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
 
 
 @needs_mnist
-def test_the_real_mnist_gives_five_shards_of_12000(tmp_path: Path) -> None:
+def test_real_mnist_splits_into_five_shards_of_12000(tmp_path: Path) -> None:
     shard = datasets.load(Data(source="mnist", path=ROOT, shard=4, shards=5), tmp_path)
     assert len(shard.training) == 12_000
     assert len(shard.held_out) == 2000

@@ -1,4 +1,4 @@
-"""What a site tells of a model: counts of its own held-out samples, judged before it trains."""
+"""Federated evaluation: the statistics that a site shares about the global model, from its validation set."""
 
 import functools
 import operator
@@ -33,7 +33,7 @@ def trained(trainer: Trainer, resume: TrainingState | None = None) -> TrainingRe
     return result
 
 
-def test_all_sites_together_judge_the_whole_test_set_once() -> None:
+def test_summed_site_statistics_equal_centralized_evaluation() -> None:
     sites = [Trainer(Training(), AnnTask(digits(number))) for number in range(5)]
     model = trained(sites[0]).weights
     together = functools.reduce(operator.add, (site.evaluate_shared(model) for site in sites))
@@ -41,11 +41,11 @@ def test_all_sites_together_judge_the_whole_test_set_once() -> None:
     assert together.cases == whole.cases == 360
     assert together.right == whole.right
     assert np.array_equal(together.answers, whole.answers)
-    assert np.abs(together.histograms.cumsum(2) - whole.histograms.cumsum(2)).max() <= 1, "a last bit may differ"
+    assert np.abs(together.histograms.cumsum(2) - whole.histograms.cumsum(2)).max() <= 1, "rounding may differ"
     assert together.loss == pytest.approx(whole.loss, rel=1e-5)
 
 
-def test_a_training_tells_the_counts_of_its_base_also_when_it_goes_on_after_a_break() -> None:
+def test_training_result_includes_base_evaluation_even_after_resume() -> None:
     trainer, states = Trainer(Training(batch_size=100), AnnTask(digits())), list[TrainingState]()
     trainer.train(trainer.initial_model(), round=1, stop=GO, checkpoint=lambda capture: states.append(capture()))
     whole, resumed = trained(trainer), trained(trainer, states[0])
@@ -54,7 +54,7 @@ def test_a_training_tells_the_counts_of_its_base_also_when_it_goes_on_after_a_br
     assert trainer.evaluate(whole.weights) == trainer.evaluate_shared(whole.weights).metrics()
 
 
-def test_a_site_with_few_held_out_samples_tells_nothing_of_them() -> None:
+def test_site_with_under_ten_validation_samples_shares_no_statistics() -> None:
     shard = digits()
     nine, ten = (
         Trainer(Training(), AnnTask(Shard(0, shard.training, shard.held_out.take(np.arange(count)))))
@@ -63,36 +63,36 @@ def test_a_site_with_few_held_out_samples_tells_nothing_of_them() -> None:
     model = nine.initial_model()
     assert nine.evaluate_shared(model) == Counts.none(10)
     assert trained(nine).counts == Counts.none(10).encode()
-    assert nine.evaluate(trained(nine).weights).samples == 9, "its own operator sees them"
+    assert nine.evaluate(trained(nine).weights).samples == 9, "the site's operator still sees the metrics"
     assert ten.evaluate_shared(model).cases == 10
 
 
-def test_other_sites_are_told_of_a_part_of_the_rows_and_this_site_of_all() -> None:
+def test_shared_and_withheld_statistics_add_up_to_full_evaluation() -> None:
     shard = digits()
     whole, part = (Trainer(Training(), AnnTask(shard), share_subset=tells_part) for tells_part in (False, True))
     model, none = whole.initial_model(), Counts.none(10)
-    told, all_ = part.evaluate_shared(model), whole.evaluate_shared(model)
-    assert (told.cases, all_.cases) == (64, 72)
+    shared, all_ = part.evaluate_shared(model), whole.evaluate_shared(model)
+    assert (shared.cases, all_.cases) == (64, 72)
     assert whole.evaluate_withheld() == b""
     kept = part.evaluate_withheld()
-    both = told + none.parsed(kept)
+    both = shared + none.parsed(kept)
     assert (both.cases, both.right) == (all_.cases, all_.right)
     assert np.array_equal(both.answers, all_.answers)
     result = trained(part)
-    assert (result.counts, result.kept) == (told.encode(), kept)
+    assert (result.counts, result.kept) == (shared.encode(), kept)
 
 
-@pytest.mark.parametrize(("held_out", "told"), [(9, 0), (11, 0), (12, 12), (15, 12)])
-def test_the_part_is_not_too_small_either(held_out: int, told: int) -> None:
+@pytest.mark.parametrize(("held_out", "shared"), [(9, 0), (11, 0), (12, 12), (15, 12)])
+def test_shared_subset_respects_minimum_size(held_out: int, shared: int) -> None:
     shard = digits()
     few = Shard(0, shard.training, shard.held_out.take(np.arange(held_out)))
     trainer = Trainer(Training(), AnnTask(few), share_subset=True)
-    assert trainer.evaluate_shared(trainer.initial_model()).cases == told
-    assert Counts.none(10).parsed(trainer.evaluate_withheld()).cases == held_out - told
+    assert trainer.evaluate_shared(trainer.initial_model()).cases == shared
+    assert Counts.none(10).parsed(trainer.evaluate_withheld()).cases == held_out - shared
 
 
 class Odd(Task):
-    """Twenty numbers, positive or not."""
+    """Classifies twenty numbers by sign; ``changes`` override attributes of the task."""
 
     name = "odd"
     classes = 2
@@ -112,35 +112,35 @@ class Odd(Task):
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "message"),
     [
-        ({"classes": 1}, "its classes are 1; 2 to 1000 are possible, or 0"),
-        ({"classes": -2}, "its classes are -2"),
-        ({"classes": 5000}, "its classes are 5000"),
-        ({"classes": 3}, r"has 3 classes, and its network returns \(20, 2\) numbers for \(20,\) targets"),
-        ({"above": 1}, "has 2 classes, numbered from 0, and other targets"),
-        ({"above": -1}, "has 2 classes, numbered from 0, and other targets"),
-        ({"metrics": {"": Tensor.sub}}, "its metrics are \\[''\\]; 8 are possible at most"),
-        ({"metrics": dict.fromkeys("123456789", Tensor.sub)}, "8 are possible at most"),
+        ({"classes": 1}, "classes is 1; .* 2 to 1000"),
+        ({"classes": -2}, "classes is -2"),
+        ({"classes": 5000}, "classes is 5000"),
+        ({"classes": 3}, r"has 3 classes, .* shape \(20, 2\) .* shape \(20,\)"),
+        ({"above": 1}, "has 2 classes .* target is out of range"),
+        ({"above": -1}, "has 2 classes .* target is out of range"),
+        ({"metrics": {"": Tensor.sub}}, r"metrics are \[''\]"),
+        ({"metrics": dict.fromkeys("123456789", Tensor.sub)}, "metrics are .* at most 8"),
         (
             {"metrics": {"sure": lambda outputs, _: outputs.max()}},
-            r"its metric sure must return a number for each of 20 rows, and returns the shape \(\)",
+            r"metric sure .* 20 samples, .* shape \(\)",
         ),
     ],
 )
-def test_a_task_that_judges_in_a_wrong_way_is_told_so(changes: dict[str, object], sentence: str) -> None:
-    with pytest.raises(OperatorError, match=sentence):
+def test_invalid_classes_targets_or_metrics_are_rejected(changes: dict[str, object], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         trained(Trainer(Training(), Odd(**changes)))  # type: ignore[arg-type]
 
 
-def test_a_task_without_classes_counts_accuracy_and_loss_only() -> None:
+def test_task_without_classes_reports_only_accuracy_and_loss() -> None:
     trainer = Trainer(Training(), Odd(classes=0))
     metrics = trainer.evaluate(trained(trainer).weights)
     assert metrics.samples == 20
     assert metrics.f1 is metrics.auroc is metrics.calibration_error is None
 
 
-def test_a_tasks_own_metrics_are_judged_on_each_row() -> None:
+def test_custom_metric_is_evaluated_per_sample() -> None:
     def above(outputs: Tensor, targets: Tensor) -> Tensor:
         return targets > 0
 
@@ -150,9 +150,9 @@ def test_a_tasks_own_metrics_are_judged_on_each_row() -> None:
 
 
 class Remembering(nn.Module):
-    """Keeps a tensor of its first pass, as rotary embeddings do, and notes in which mode it was called."""
+    """Caches a tensor in its first forward pass, like rotary embeddings, and records the mode of each call."""
 
-    modes: list[bool] = []  # noqa: RUF012 - the test looks at it
+    modes: list[bool] = []  # noqa: RUF012 - read by the test
 
     def __init__(self) -> None:
         super().__init__()
@@ -167,13 +167,13 @@ class Remembering(nn.Module):
         return found
 
 
-def test_judging_the_base_leaves_a_network_that_can_be_trained() -> None:
+def test_tensor_cached_during_evaluation_does_not_break_training() -> None:
     Remembering.modes.clear()
     trained(Trainer(Training(batch_size=10), Odd(Remembering)))
     assert Remembering.modes == [False, True, True]
 
 
-def test_a_stop_ends_the_judging_of_a_base_early() -> None:
+def test_stop_interrupts_evaluation_of_base_model() -> None:
     shard, calls, stop = digits(), list[int](), threading.Event()
 
     class Stopped(AnnTask):
@@ -185,4 +185,4 @@ def test_a_stop_ends_the_judging_of_a_base_early() -> None:
     many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 100)))
     trainer = Trainer(Training(), Stopped(many))
     assert trainer.train(trainer.initial_model(), round=1, stop=stop) is None
-    assert 1 <= len(calls) <= 4, "of 15 parts, those that other threads had begun"
+    assert 1 <= len(calls) <= 4, "of 15 chunks, only those that threads had already started"

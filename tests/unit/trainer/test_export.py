@@ -1,4 +1,4 @@
-"""An exported program answers as the network does, and holds no row and no path of the exporting machine."""
+"""An exported program predicts like the network, and leaks neither data nor paths of the exporting machine."""
 
 import io
 from pathlib import Path
@@ -30,7 +30,7 @@ COLUMNS = {"label": "y", "numbers": ["a", "b", "c", "d"]}
 
 
 class Nested(nn.Module):
-    """Is exported with a graph inside its graph."""
+    """Exports with a nested graph, because of ``no_grad``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,16 +59,16 @@ def exported(task: Task, own: PersonalizedModel | None = None) -> bytes:
         Brought(Nested, ROWS, held_out=ROWS),
         Brought(Nested, ROWS, held_out=Stored(list(zip(ROWS.features, ROWS.targets, strict=True)))),
     ],
-    ids=["classes", "amounts", "plug-in", "dataset"],
+    ids=["classification", "regression", "plug-in", "dataset"],
 )
-def test_a_program_holds_no_row_and_no_path(task: Task) -> None:
+def test_exported_program_contains_no_data_or_paths(task: Task) -> None:
     content = exported(task)
     assert found_in(content, [*CELLS, *PATHS]) == set()
     expected = task.answers(Network(task, 0).module(FEATURES))
     assert torch.allclose(torch.export.load(io.BytesIO(content)).module()(FEATURES), expected)
 
 
-def test_a_program_with_the_local_trees_holds_no_row_and_no_path() -> None:
+def test_exported_ensemble_with_trees_contains_no_data_or_paths() -> None:
     pytest.importorskip("lightgbm")
     task = classes()
     grown = boosting.fit_trees(task, seed=0, threads=1, should_stop=lambda: False)
@@ -79,20 +79,20 @@ def test_a_program_with_the_local_trees_holds_no_row_and_no_path() -> None:
     )
 
 
-def test_the_search_finds_rows_and_paths_in_a_plain_export() -> None:
+def test_canary_search_finds_data_and_paths_in_plain_torch_export() -> None:
     file = io.BytesIO()
     torch.export.save(torch.export.export(Nested(), (FEATURES[:3].clone(),)), file)
     assert found_in(file.getvalue(), [*CELLS, PATHS[-1]]) == {*CELLS[:12], PATHS[-1]}
 
 
-def test_a_task_that_computes_with_a_view_of_its_rows_is_not_exported() -> None:
+def test_export_rejects_task_that_captures_view_of_data() -> None:
     first = FEATURES[0]
     task = Brought(Nested, ROWS, inputs=lambda features: features - first)
-    with pytest.raises(OperatorError, match="uses a part of this site's rows"):
+    with pytest.raises(OperatorError, match="view of this site's data"):
         exported(task)
 
 
-def test_rows_in_bfloat16_are_exported() -> None:
+def test_export_supports_bfloat16_features() -> None:
     rows = Samples(FEATURES.bfloat16(), ROWS.targets)
     program = torch.export.load(io.BytesIO(exported(Brought(Nested, rows, held_out=rows, inputs=Tensor.float))))
     assert program.module()(rows.features).shape == (60, 3)

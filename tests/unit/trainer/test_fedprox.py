@@ -1,4 +1,4 @@
-"""FedProx: held against the loss of its paper, differentiated by autograd."""
+"""FedProx, checked against the paper's loss as differentiated by autograd."""
 
 import threading
 from pathlib import Path
@@ -13,7 +13,7 @@ from appliance.trainer.optimizers import ProximalTerm
 from appliance.trainer.trainer import Trainer
 
 
-def test_the_gradient_is_that_of_the_papers_loss() -> None:
+def test_proximal_gradient_matches_loss_from_paper() -> None:
     """Li et al. 2020, Algorithm 2: h(w) = F(w) + mu / 2 * ||w - w_t||^2."""
     torch.manual_seed(0)
     weights = [torch.randn(*shape, dtype=torch.float64, requires_grad=True) for shape in ((7, 5), (5,))]
@@ -34,7 +34,7 @@ def test_the_gradient_is_that_of_the_papers_loss() -> None:
         assert torch.allclose(one, other, rtol=1e-12)
 
 
-def test_it_keeps_a_training_nearer_to_its_base_and_zero_changes_nothing() -> None:
+def test_proximal_term_limits_drift_and_zero_has_no_effect() -> None:
     task = task_loader.load(TaskSettings(), Data(shards=5), Path("unused"))
     base = Trainer(Training(), task).initial_model()
 

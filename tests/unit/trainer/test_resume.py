@@ -1,4 +1,4 @@
-"""A training that was interrupted and goes on ends with the bytes of one that was not."""
+"""Resumed training gives the same bytes as uninterrupted training."""
 
 import threading
 from collections.abc import Callable
@@ -21,12 +21,12 @@ from tests.unit.trainer.test_trainer import digits
 
 SETTINGS = Training(epochs=3, batch_size=50)
 BATCHES = 6
-"""In each epoch: a fifth of the digits' training images."""
+"""Per epoch, over a fifth of the digits' training images."""
 Capture = Callable[[], TrainingState]
 
 
 def interrupted(trainer: Trainer, base: bytes, after: int, resume: TrainingState | None = None) -> TrainingState:
-    """Train until so many mini-batches are done, and return the state then."""
+    """Train for ``after`` mini-batches, and return the state at that point."""
     stop, done, states = threading.Event(), [0], []
 
     def after_batch(capture: Capture) -> None:
@@ -42,14 +42,14 @@ def interrupted(trainer: Trainer, base: bytes, after: int, resume: TrainingState
 
 
 def resumed(base: bytes, state: TrainingState | None) -> TrainingResult:
-    """Train to the end from a state, in a fresh trainer: nothing but the state is left of the one before."""
+    """Train from a state to the end, in a new trainer that shares nothing else with the previous one."""
     result = Trainer(SETTINGS, AnnTask(digits())).train(base, round=4, stop=threading.Event(), resume=state)
     assert result is not None
     return result
 
 
 @pytest.mark.parametrize("after", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES, 3 * BATCHES])
-def test_an_interrupted_training_ends_with_the_same_bytes(after: int) -> None:
+def test_resumed_training_is_bit_identical(after: int) -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
     state = interrupted(trainer, base, after)
@@ -57,7 +57,7 @@ def test_an_interrupted_training_ends_with_the_same_bytes(after: int) -> None:
     assert resumed(base, state) == resumed(base, None)
 
 
-def test_interrupted_again_and_again_it_is_still_the_same() -> None:
+def test_training_interrupted_after_every_batch_is_bit_identical() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
     state: TrainingState | None = None
@@ -68,7 +68,7 @@ def test_interrupted_again_and_again_it_is_still_the_same() -> None:
     assert resumed(base, state) == resumed(base, None)
 
 
-def test_to_capture_the_state_changes_nothing_and_it_does_not_change_with_training() -> None:
+def test_captured_state_is_snapshot_without_side_effects() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
     states: list[TrainingState] = []
@@ -78,7 +78,7 @@ def test_to_capture_the_state_changes_nothing_and_it_does_not_change_with_traini
     assert all(resumed(base, state) == result for state in states[::7])
 
 
-def test_progress_goes_on_from_the_state() -> None:
+def test_progress_continues_from_resumed_state() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
     state = interrupted(trainer, base, BATCHES + 3)
@@ -103,7 +103,7 @@ class _Linear(Task):
         return torch.nn.Linear(3, self._outputs)
 
 
-def test_the_state_holds_the_network_and_adam_and_fits_no_other_network() -> None:
+def test_state_restores_network_and_optimizer_and_rejects_other_network() -> None:
     ours, again, other = (Network(_Linear(outputs), seed) for outputs, seed in ((2, 0), (2, 1), (4, 0)))
     adam, restored, unfit = (Adam(network.parameters, 1e-2) for network in (ours, again, other))
     adam.step([torch.ones_like(parameter) for parameter in ours.parameters])
@@ -111,11 +111,11 @@ def test_the_state_holds_the_network_and_adam_and_fits_no_other_network() -> Non
     restore_state(state, again, restored)
     assert capture_state(again, restored, 1, 2) == state
     assert restored.state_dict()["count.0"] == 1.0
-    with pytest.raises(RemoteError, match="of another network or optimizer"):
+    with pytest.raises(RemoteError, match="different network or optimizer"):
         restore_state(state, other, unfit)
 
 
-def test_the_origin_stands_for_settings_and_shard_and_not_for_when_to_train_and_save() -> None:
+def test_config_digest_covers_settings_and_data_but_not_schedule() -> None:
     shard = digits()
     changed = shard.training.images.copy()
     changed[0, 0, 0] ^= 1

@@ -1,4 +1,4 @@
-"""The trainer's first process, and a node that hangs."""
+"""The trainer's supervisor process."""
 
 import signal
 import socket
@@ -21,20 +21,20 @@ def _never(_: Study) -> Session:
     raise AssertionError("no process is started here")
 
 
-def test_a_node_that_hangs_does_not_hold_up_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_report_to_unresponsive_node_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert supervisor.REPORT_TIMEOUT_S < 30 / 2, "WatchdogSec of p2pfl-trainer.service is 30"
     monkeypatch.setattr(supervisor, "REPORT_TIMEOUT_S", 0.2)
     path = tmp_path / "site.sock"
     with socket.socket(socket.AF_UNIX) as hanging:
         hanging.bind(str(path))
-        hanging.listen()  # it takes connections, and never answers
+        hanging.listen()  # connections succeed, but never get a response
         began = time.monotonic()
         supervisor.SupervisedProcess(Approvals(tmp_path, "ask"), _never, path, tmp_path)._report_exit(0, system_clock())
     assert 0.2 <= time.monotonic() - began < 5
 
 
-def test_the_first_process_runs_no_tensor_operation_when_it_imports() -> None:
-    """What PyTorch has started before a fork is broken after it: a task's process would end by SIGSEGV."""
+def test_supervisor_imports_run_no_tensor_operations() -> None:
+    """PyTorch's runtime state does not survive a fork: the task process would crash with SIGSEGV."""
     code = """
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -51,23 +51,23 @@ with Refusing():
     assert done.returncode == 0, done.stderr
 
 
-def test_the_trainer_goes_on_after_it_was_stopped_and_continued() -> None:
+def test_supervisor_keeps_polling_after_sigstop_and_sigcont() -> None:
     code = """
 from appliance.trainer import supervisor
 
 class Task:
-    def look(self, now, *, is_to_end):
-        print("looks", flush=True)
+    def poll(self, now, *, stopping):
+        print("polled", flush=True)
 
-supervisor.LOOK_EVERY_S = 0.1
+supervisor.POLL_INTERVAL_S = 0.1
 supervisor.Supervisor([Task()]).run()
 """
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         process.stdout.readline()
         process.send_signal(signal.SIGSTOP)
-        pass_time(0.3)  # longer than it waits for a signal
+        pass_time(0.3)  # longer than the poll interval
         process.send_signal(signal.SIGCONT)
         looked = [process.stdout.readline() for _ in range(5)]
         process.terminate()
-    assert looked == ["looks\n"] * 5
+    assert looked == ["polled\n"] * 5

@@ -1,4 +1,4 @@
-"""``p2pfl-node trainer``, a real process beside a node: it runs what this site has approved, and nothing else."""
+"""``p2pfl-node trainer`` as a real process, driven through the site API."""
 
 import subprocess
 import sys
@@ -47,7 +47,7 @@ def make(data, options, cache):
 
 
 class Trainer:
-    """The trainer's process, and the node beside it, which asks for what the test says."""
+    """A trainer process, and a fake node that sends it the test's work orders."""
 
     def __init__(self, folder: Path) -> None:
         [file] = create_cluster(folder / "cluster", ClusterPlan(nodes=1))
@@ -78,12 +78,12 @@ class Trainer:
         return done
 
     def keep(self, done: WorkResult) -> Digest:
-        """Let the node hold a model that was handed in."""
-        return self.node.models.put(self.node.updates.weights.require(done.digest, "what was handed in"))
+        """Copy a submitted model into the node's model store, and return its digest."""
+        return self.node.models.put(self.node.updates.weights.require(done.digest, "the submitted model"))
 
     @property
     def child(self) -> int:
-        """The process that has a study now."""
+        """The PID of the current task process."""
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         return int(until(children.read_text, "the trainer has a process for the study"))
 
@@ -101,8 +101,8 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
 REFUSED = "this site has not approved the study line"
 
 
-def test_the_trainer_itself_refuses_a_study_that_its_operator_has_not_approved(trainer: Trainer) -> None:
-    """Whatever the node says: it may be in somebody else's hands (invariant 16)."""
+def test_trainer_enforces_approval_independently_of_node(trainer: Trainer) -> None:
+    """The node may be compromised, so the trainer does not trust its orders (invariant 16)."""
     with pytest.raises(OperatorError, match=REFUSED):
         trainer.do("first")
     assert not trainer.imported.exists(), "no code of the study ran"
@@ -120,7 +120,7 @@ def test_the_trainer_itself_refuses_a_study_that_its_operator_has_not_approved(t
         trainer.node.finished(under_way)
 
 
-def test_a_study_from_its_first_model_to_its_last_judgement_and_the_next_one(trainer: Trainer) -> None:
+def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: Trainer) -> None:
     trainer.approvals.add(trainer.study, "alice")
     first = trainer.do("first")
     assert (first.task[:7], first.classes, first.samples) == ("line 1 ", 2, 0)
@@ -132,21 +132,21 @@ def test_a_study_from_its_first_model_to_its_last_judgement_and_the_next_one(tra
     assert judged.samples == 40
     assert Counts.parse(judged.counts, 2).right > Counts.parse(trained.counts, 2).right
     child = trainer.child
-    # Another study begins with that model, and has a process of its own, which never held the first one's data.
+    # The next study starts from that model, in a new process that never held the first study's data.
     other = msgspec.structs.replace(trainer.study, name="line2")
     trainer.approvals.add(other, "alice")
     assert trainer.keep(trainer.do("first", model, other)) == model
     assert trainer.child != child
 
 
-def test_between_two_rounds_a_site_learns_for_itself_and_nobody_else_gets_any_of_it(trainer: Trainer) -> None:
+def test_local_model_is_trained_between_rounds_and_stays_private(trainer: Trainer) -> None:
     study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=20))
     trainer.approvals.add(study, "alice")
     trainer.node.spare(studies={"line": study.digest})
     base = trainer.keep(trainer.do("first", study=study))
     trained = trainer.do("train", base, study)
     judgement = until(
-        lambda: _gained(trainer.node), "the site has compared the base with a model of its own", within_s=120
+        lambda: _gained(trainer.node), "the site has compared the base with its local model", within_s=120
     )
     assert judgement.gain is not None
     assert judgement.gain.model == base
@@ -154,14 +154,14 @@ def test_between_two_rounds_a_site_learns_for_itself_and_nobody_else_gets_any_of
     assert judgement.answers[base] == judgement.gain.own
     own = (trainer.folder / "own" / "line.safetensors").read_bytes()
     numbers = own[-24:]  # weights and bias of a line
-    assert numbers not in trainer.node.updates.weights.require(trained.digest, "what was handed in")
+    assert numbers not in trainer.node.updates.weights.require(trained.digest, "the submitted model")
     state = trainer.folder.parent
     assert [path.name for path in state.rglob("*") if path.is_file() and numbers in path.read_bytes()] == [
         "line.safetensors"
     ]
 
 
-def test_a_round_ends_while_the_site_would_train_alone_for_days(trainer: Trainer) -> None:
+def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: Trainer) -> None:
     study = msgspec.structs.replace(
         trainer.study, rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5)
     )
@@ -171,11 +171,11 @@ def test_a_round_ends_while_the_site_would_train_alone_for_days(trainer: Trainer
     learning = trainer.folder / "own" / "line.trying"
     for _ in range(3):
         assert trainer.do("train", base, study).samples == 40
-        until(learning.exists, "it trains alone")
+        until(learning.exists, "local-only training starts")
     child = trainer.child
-    until(lambda: _is_busy(child), "it goes on training alone")
+    until(lambda: _is_busy(child), "local-only training continues")
     trainer.approvals.remove(study)
-    until(lambda: not _is_busy(child), "it trains no more")
+    until(lambda: not _is_busy(child), "local-only training stops")
 
 
 def _gained(node: Node) -> LocalEvaluation | None:
@@ -184,7 +184,7 @@ def _gained(node: Node) -> LocalEvaluation | None:
 
 
 def _is_busy(process: int) -> bool:
-    """Tell whether a process computes, perhaps in the time that others leave."""
+    """Return whether a process is using CPU time, even at low priority."""
 
     def used() -> int:
         return sum(map(int, Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()[11:13]))
@@ -194,7 +194,7 @@ def _is_busy(process: int) -> bool:
     return used() > before + 1
 
 
-def test_a_study_with_a_privacy_budget_until_it_is_spent(trainer: Trainer) -> None:
+def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: Trainer) -> None:
     limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
     trainer.approvals.add(limited, "alice")
     first = trainer.do("first", study=limited)
@@ -206,19 +206,19 @@ def test_a_study_with_a_privacy_budget_until_it_is_spent(trainer: Trainer) -> No
     with pytest.raises(PrivacyError, match="all 1 rounds are trained"):
         trainer.do("train", base, limited)
     assert trainer.do("judge", trainer.keep(trained), limited).epsilon <= 8
-    assert trainer.child == child, "no process has ended for it"
+    assert trainer.child == child, "the task process was not restarted"
 
 
-def test_a_missing_library_is_named_and_the_data_is_not_blamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     trainer = Trainer(tmp_path)
     limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
     trainer.approvals.add(limited, "alice")
-    sentence = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
+    message = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
     with trainer.node, trainer.start() as process:
         try:
-            with pytest.raises(OperatorError, match=f"^{sentence}$"):
+            with pytest.raises(OperatorError, match=f"^{message}$"):
                 trainer.do("first", study=limited)
         finally:
             process.kill()
@@ -228,5 +228,5 @@ def test_a_missing_library_is_named_and_the_data_is_not_blamed(tmp_path: Path, m
     [file] = create_cluster(tmp_path / "checked", plan)
     checked = subprocess.run(cli("check", "--config", file), capture_output=True, text=True, check=False)
     assert checked.returncode == 1
-    assert sentence in checked.stderr
+    assert message in checked.stderr
     assert "this site's data" not in checked.stderr

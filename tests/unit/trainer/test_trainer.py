@@ -1,4 +1,4 @@
-"""Training learns, repeats itself to the bit, stops at once, and judges honestly."""
+"""The trainer: initial models, bit-reproducible training, stopping, and evaluation."""
 
 import math
 import subprocess
@@ -40,13 +40,13 @@ def ann(number: int = 0) -> AnnTask:
 
 
 def trained(trainer: Trainer, base: bytes, round_: int = 1) -> TrainingResult:
-    """Return the result of a training that nothing stops."""
+    """Return the result of an uninterrupted training."""
     result = trainer.train(base, round=round_, stop=GO)
     assert result is not None
     return result
 
 
-def test_the_network_is_the_papers() -> None:
+def test_ann_architecture_matches_paper() -> None:
     layout = Trainer(Training(), ann()).layout
     assert {tensor.name: tensor.shape for tensor in layout} == {
         "hidden1.weight": (128, 784),
@@ -60,23 +60,23 @@ def test_the_network_is_the_papers() -> None:
     assert list(layout) == sorted(layout, key=lambda tensor: tensor.name)
 
 
-def test_the_initial_model_depends_on_the_seed_only() -> None:
+def test_initial_model_depends_only_on_seed() -> None:
     models = [Trainer(Training(seed=seed), ann(shard)).initial_model() for seed, shard in ((0, 0), (0, 3), (1, 0))]
     assert models[0] == models[1] != models[2]
 
 
-def test_making_an_initial_model_leaves_the_global_random_state_alone() -> None:
+def test_initial_model_does_not_change_global_rng_state() -> None:
     before = torch.get_rng_state()
     Trainer(Training(), ann()).initial_model()
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_a_study_may_begin_with_a_given_model() -> None:
+def test_initial_model_can_be_supplied() -> None:
     other = Trainer(Training(seed=7), ann()).initial_model()
     assert Trainer(Training(), ann()).initial_model(other) == other
 
 
-def test_a_study_begins_without_the_state_that_another_ones_strategy_left_in_its_model() -> None:
+def test_supplied_initial_model_is_stripped_of_strategy_state() -> None:
     trainer = Trainer(Training(), ann())
     network = trainer.initial_model()
     arrays = parse(network, trainer.layout)
@@ -86,9 +86,9 @@ def test_a_study_begins_without_the_state_that_another_ones_strategy_left_in_its
 
 @pytest.mark.parametrize(
     ("content", "problem"),
-    [(b"no model", "is not a model of this network"), (math.nan, "holds a value that is not finite")],
+    [(b"no model", "is not a model of this network"), (math.nan, "not finite")],
 )
-def test_what_can_begin_no_study_is_refused(content: bytes | float, problem: str) -> None:
+def test_invalid_initial_model_is_rejected(content: bytes | float, problem: str) -> None:
     trainer = Trainer(Training(), ann())
     if isinstance(content, float):
         arrays = {tensor.name: np.full(tensor.shape, content, np.float32) for tensor in trainer.layout}
@@ -97,7 +97,7 @@ def test_what_can_begin_no_study_is_refused(content: bytes | float, problem: str
         trainer.initial_model(content)
 
 
-def test_the_same_training_gives_the_same_bytes_and_any_difference_gives_others() -> None:
+def test_training_is_deterministic_and_depends_on_every_input() -> None:
     trainer = Trainer(Training(), ann())
     base = trainer.initial_model()
     first = trained(trainer, base)
@@ -114,8 +114,8 @@ def test_the_same_training_gives_the_same_bytes_and_any_difference_gives_others(
     assert len({first.weights, *(other.weights for other in others)}) == len(others) + 1
 
 
-def test_the_loop_is_the_textbook_loop_bit_for_bit() -> None:
-    """Held against PyTorch's own optimizer, on the same batches."""
+def test_training_loop_is_bit_identical_to_plain_pytorch() -> None:
+    """The reference uses PyTorch's optimizer on the same batches."""
     shard = digits()
     trainer = Trainer(Training(epochs=2, batch_size=50), AnnTask(shard))
     base = trainer.initial_model()
@@ -135,7 +135,7 @@ def test_the_loop_is_the_textbook_loop_bit_for_bit() -> None:
     assert trained(trainer, base, 9).weights == serialize(expected, trainer.layout)
 
 
-def test_adam_is_pytorchs_adam() -> None:
+def test_adam_matches_pytorch_adam() -> None:
     torch.manual_seed(0)
     ours, theirs = torch.nn.Linear(30, 20), torch.nn.Linear(30, 20)
     theirs.load_state_dict(ours.state_dict())
@@ -157,7 +157,7 @@ def test_adam_is_pytorchs_adam() -> None:
         assert torch.allclose(mine, default, rtol=1e-5, atol=1e-6)
 
 
-def test_federated_rounds_on_the_digits_learn() -> None:
+def test_fedavg_rounds_learn_digits() -> None:
     trainers = [Trainer(Training(epochs=2, batch_size=32), ann(number)) for number in range(5)]
     layout, model = trainers[0].layout, trainers[0].initial_model()
     accuracies = [trainers[0].evaluate(model).accuracy]
@@ -172,7 +172,7 @@ def test_federated_rounds_on_the_digits_learn() -> None:
     assert accuracies[-1] > 0.9
 
 
-def test_metrics_are_those_of_the_definition() -> None:
+def test_accuracy_and_loss_match_direct_computation() -> None:
     trainer = Trainer(Training(), ann())
     update = trained(trainer, trainer.initial_model())
     network = Ann()
@@ -189,9 +189,9 @@ def test_metrics_are_those_of_the_definition() -> None:
     assert metrics.loss == pytest.approx(float(torch.nn.functional.cross_entropy(logits, labels)), rel=1e-5)
 
 
-def test_several_cores_judge_to_the_same_bits_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parallel_evaluation_is_bit_identical_to_serial(monkeypatch: pytest.MonkeyPatch) -> None:
     shard = digits()
-    many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 60)))  # nine parts
+    many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 60)))  # nine chunks
     judges = set[str]()
 
     class Watched(AnnTask):
@@ -211,12 +211,12 @@ def test_several_cores_judge_to_the_same_bits_as_one(monkeypatch: pytest.MonkeyP
     assert judge == 1
     assert 1 < several <= 4
     try:
-        assert judged(cores=64, threads=2)[1] == 1, "PyTorch's own threads do it"
+        assert judged(cores=64, threads=2)[1] == 1, "PyTorch's intra-op threads are used instead"
     finally:
         torch.set_num_threads(1)
 
 
-def test_judging_in_parts_is_judging() -> None:
+def test_chunked_evaluation_gives_same_metrics() -> None:
     shard = digits()
     repeated = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 20)))
     trainer, often = Trainer(Training(), AnnTask(shard)), Trainer(Training(), AnnTask(repeated))
@@ -234,11 +234,11 @@ def test_progress_rises_to_one_in_each_epoch(batch_size: int) -> None:
     trainer.train(trainer.initial_model(), round=1, stop=GO, progress=lambda *step: told.append(step))
     assert told == sorted(told)
     assert {epoch for epoch, _ in told} == {0, 1}
-    assert len(told) == 2 * (288 // batch_size), "288 rows; a single one that is left over is in the last batch"
+    assert len(told) == 2 * (288 // batch_size), "288 samples; a single leftover sample joins the last batch"
     assert {(0, 1.0), (1, 1.0)} <= set(told)
 
 
-def test_tiny_floats_are_flushed_while_training_and_never_after() -> None:
+def test_denormals_are_flushed_only_during_training() -> None:
     trainer = Trainer(Training(), ann())
     during: list[float] = []
 
@@ -263,20 +263,20 @@ def test_training_stops_between_batches() -> None:
     assert len(told) == 1
 
 
-def test_a_last_batch_of_one_sample_is_trained_on() -> None:
+def test_single_leftover_sample_is_trained_on() -> None:
     shard = digits()
     few = Shard(0, shard.training.take(np.arange(65)), shard.held_out)
     trainer = Trainer(Training(), AnnTask(few))
     assert trained(trainer, trainer.initial_model()).samples == 65
 
 
-def test_a_training_that_diverges_says_what_to_change() -> None:
+def test_divergence_error_names_learning_rate() -> None:
     trainer = Trainer(Training(learning_rate=1e30, epochs=3), ann())
     with pytest.raises(OperatorError, match=r"training of round 4 diverged.*training\.learning_rate, which is 1e\+30"):
         trainer.train(trainer.initial_model(), round=4, stop=GO)
 
 
-def test_a_model_whose_loss_is_no_number_is_judged_as_bad_as_can_be() -> None:
+def test_non_finite_loss_is_reported_as_maximum_loss() -> None:
     trainer = Trainer(Training(), ann())
     huge = {tensor.name: np.full(tensor.shape, 1e30, np.float32) for tensor in trainer.layout}
     metrics = trainer.evaluate(serialize(huge, trainer.layout))
@@ -284,7 +284,7 @@ def test_a_model_whose_loss_is_no_number_is_judged_as_bad_as_can_be() -> None:
     assert msgspec.json.decode(msgspec.json.encode(metrics), type=type(metrics)) == metrics
 
 
-def test_the_state_of_a_strategy_in_a_model_has_no_effect_on_training_and_judging() -> None:
+def test_strategy_state_in_model_does_not_affect_training_or_evaluation() -> None:
     trainer = Trainer(Training(), ann())
     base = trainer.initial_model()
     arrays = parse(base, trainer.layout)
@@ -296,12 +296,12 @@ def test_the_state_of_a_strategy_in_a_model_has_no_effect_on_training_and_judgin
         trainer.evaluate(safetensors.numpy.save(with_state | {"aggregation.third/w": np.zeros(1, np.float32)}))
 
 
-def test_a_base_of_another_layout_is_refused() -> None:
+def test_malformed_base_model_is_rejected() -> None:
     with pytest.raises(RemoteError, match="length is wrong"):
         Trainer(Training(), ann()).train(b"", round=1, stop=GO)
 
 
-def test_the_number_of_threads_is_the_machines() -> None:
+def test_thread_count_follows_machine_settings() -> None:
     before = torch.get_num_threads()
     try:
         Trainer(Training(), ann(), Machine(threads=2))
@@ -310,20 +310,20 @@ def test_the_number_of_threads_is_the_machines() -> None:
         torch.set_num_threads(before)
 
 
-def test_a_node_that_trains_imports_no_compiler_and_no_torchvision() -> None:
-    """They would take 150 MB of the 400 MB that a node may have."""
+def test_training_imports_neither_torch_compiler_nor_torchvision() -> None:
+    """They would use 150 MB of a node's memory budget of 400 MB."""
     script = (
-        "import sys, threading; from pathlib import Path; from appliance.trainer import tasks; "
+        "import sys, threading; from pathlib import Path; from appliance.trainer import task_loader; "
         "from appliance.trainer.trainer import Trainer; "
         "from appliance.common.settings import Data, TaskSettings, Training; "
-        "trainer = Trainer(Training(), tasks.load(TaskSettings(), Data(shards=5), Path('unused'))); "
+        "trainer = Trainer(Training(), task_loader.load(TaskSettings(), Data(shards=5), Path('unused'))); "
         "trainer.train(trainer.initial_model(), round=1, stop=threading.Event()); "
         "sys.exit(' '.join({'torch._dynamo', 'torch._inductor', 'sympy', 'torchvision'} & set(sys.modules)) or None)"
     )
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True)
 
 
-def test_a_shard_of_one_image_and_a_held_out_set_of_one_are_enough() -> None:
+def test_one_training_and_one_validation_sample_are_enough() -> None:
     one = Examples(np.zeros((1, 28, 28), np.uint8), np.array([3], np.uint8))
     trainer = Trainer(Training(), AnnTask(Shard(0, one, one)))
     assert trainer.evaluate(trained(trainer, trainer.initial_model()).weights).samples == 1

@@ -1,4 +1,4 @@
-"""The demonstration's front: the page goes on when its node dies, and nobody loses the majority by a click."""
+"""The interactive demo: the console fails over to another node, and its kill button preserves the quorum."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ NAMES = ("node0", "node1", "node2", "node3", "node4")
 
 
 class Process:
-    """A node process: the real operator API of a fake node, as long as it runs."""
+    """A fake node process. The ``console`` fixture serves the real operator API for it."""
 
     def __init__(self, name: str, others: "list[Process]") -> None:
         self.name = name
@@ -36,7 +36,7 @@ class Process:
         self._others = others
 
     def status(self) -> Status | None:
-        """Follow the first that runs, in a term that counts the dead."""
+        """Report the first running node as leader, with one more term for each dead node."""
         dead = sum(not other.is_running for other in self._others)
         leader = next(other.name for other in self._others if other.is_running)
         return (
@@ -60,20 +60,20 @@ def processes() -> list[Process]:
 
 
 @pytest.fixture
-def said() -> list[str]:
+def messages() -> list[str]:
     return []
 
 
 @pytest.fixture
-def keeper(processes: list[Process], said: list[str]) -> NodeSupervisor:
-    return NodeSupervisor(LocalCluster(cast(Any, processes)), said.append)
+def supervisor(processes: list[Process], messages: list[str]) -> NodeSupervisor:
+    return NodeSupervisor(LocalCluster(cast(Any, processes)), messages.append)
 
 
 @pytest_asyncio.fixture
-async def page(
-    keeper: NodeSupervisor, processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def console(
+    supervisor: NodeSupervisor, processes: list[Process], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[aiohttp.ClientSession]:
-    """Return a client of the front. Two nodes answer; the others seem to be starting."""
+    """Return a client of the demo console. Two nodes respond; the others appear to be starting."""
     monkeypatch.setattr(interactive, "PORT", free_ports())
     async with contextlib.AsyncExitStack() as stack:
         for process in processes:
@@ -83,7 +83,7 @@ async def page(
             node.state = msgspec.structs.replace(STATUS, node=process.name)
             process.config.operator.port = await process.api.enter_async_context(served(node, tmp_path / process.name))
             stack.push_async_callback(process.api.aclose)
-        address = await stack.enter_async_context(serve_console(keeper))
+        address = await stack.enter_async_context(serve_console(supervisor))
         yield await stack.enter_async_context(aiohttp.ClientSession(address))
 
 
@@ -94,72 +94,72 @@ async def _next_status(events: aiohttp.StreamReader) -> Any:
             return msgspec.json.decode(event.removeprefix(b"event: status\ndata: "))
 
 
-async def test_the_page_has_the_button(page: aiohttp.ClientSession) -> None:
-    async with page.get("/") as answer:
+async def test_demo_console_enables_kill_button(console: aiohttp.ClientSession) -> None:
+    async with console.get("/") as answer:
         assert DEMO_META_TAG in await answer.read()
-    async with page.get("/console.js") as answer:
+    async with console.get("/console.js") as answer:
         assert answer.ok
 
 
-async def test_when_the_node_behind_the_page_dies_another_one_goes_on(
-    page: aiohttp.ClientSession, processes: list[Process]
-) -> None:
-    async with page.get("/v1/events") as answer:
+async def test_console_fails_over_when_its_node_dies(console: aiohttp.ClientSession, processes: list[Process]) -> None:
+    async with console.get("/v1/events") as answer:
         assert (await _next_status(answer.content))["node"] == "node0"
         processes[0].is_running = False
         await processes[0].api.aclose()
         async with asyncio.timeout(1):
             while (await _next_status(answer.content))["node"] != "node1":
                 pass
-    async with page.get("/v1/status") as answer:
+    async with console.get("/v1/status") as answer:
         assert (await answer.json())["node"] == "node1"
 
 
-async def test_only_the_page_itself_may_kill(page: aiohttp.ClientSession, processes: list[Process]) -> None:
+async def test_kill_request_from_foreign_origin_or_host_is_rejected(
+    console: aiohttp.ClientSession, processes: list[Process]
+) -> None:
     for foreign in ({"Origin": "http://evil.example"}, {"Host": "evil.example"}):
-        async with page.post("/demo/kill", headers=foreign) as answer:
+        async with console.post("/demo/kill", headers=foreign) as answer:
             assert answer.status == 403
     assert all(process.is_running for process in processes)
 
 
-async def test_a_visitor_can_kill_two_of_five_and_no_third(
-    page: aiohttp.ClientSession, processes: list[Process], said: list[str]
+async def test_kill_button_kills_two_of_five_nodes_but_preserves_quorum(
+    console: aiohttp.ClientSession, processes: list[Process], messages: list[str]
 ) -> None:
     for victim, successor in (("node0", "node1"), ("node1", "node2")):
-        async with page.post("/demo/kill") as answer:
+        async with console.post("/demo/kill") as answer:
             assert answer.status == 200
             text = await answer.text()
         assert text.startswith(f"{successor} took over ")
-        assert said[-2:] == [f"{victim}, the leader, is killed", text]
-    async with page.post("/demo/kill") as answer:
+        assert messages[-2:] == [f"killed the leader, {victim}", text]
+    async with console.post("/demo/kill") as answer:
         assert answer.status == 409
-        assert "node2 was spared: 3 of 5 nodes are up, and 3 must be." in await answer.text()
-    async with page.post("/demo/start/node0") as answer:
+        assert "node2 was not killed: 3 of 5 nodes are up" in await answer.text()
+    async with console.post("/demo/start/node0") as answer:
         assert answer.status == 202
-    async with page.post("/demo/start/nobody") as answer:
+    async with console.post("/demo/start/nobody") as answer:
         assert answer.status == 404
     assert [process.is_running for process in processes] == [True, False, True, True, True]
 
 
-async def test_a_dead_node_comes_back_by_itself(
-    keeper: NodeSupervisor, processes: list[Process], monkeypatch: pytest.MonkeyPatch
+async def test_supervisor_restarts_dead_node_after_delay(
+    supervisor: NodeSupervisor, processes: list[Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(interactive, "RESTART_DELAY_S", 0.2)
     monkeypatch.setattr(interactive, "POLL_INTERVAL_S", 0.01)
-    keeping = asyncio.create_task(keeper.supervise())
+    keeping = asyncio.create_task(supervisor.supervise())
     for starts in (1, 2):
         processes[3].kill()
         await asyncio.sleep(0.1)
-        assert processes[3].starts == starts - 1, "it must be dead for a while, each time"
+        assert processes[3].starts == starts - 1, "every restart is delayed"
         async with asyncio.timeout(5):
             await processes[3].started.wait()
         processes[3].started.clear()
     keeping.cancel()
     assert [process.starts for process in processes] == [0, 0, 0, 2, 0]
-    assert keeper.running_nodes()[-1].name == "node3", "the page asks those first that have run for longer"
+    assert supervisor.running_nodes()[-1].name == "node3", "the console prefers the nodes with the longest uptime"
 
 
-def test_the_invitation_names_the_way_from_the_users_own_machine() -> None:
+def test_startup_message_suggests_ssh_tunnel_in_ssh_session() -> None:
     address = "http://127.0.0.1:7070"
     assert "ssh" not in startup_message(address, {})
     assert "ssh -L 7070:127.0.0.1:7070 10.0.0.5\n" in startup_message(
@@ -167,6 +167,6 @@ def test_the_invitation_names_the_way_from_the_users_own_machine() -> None:
     )
 
 
-def test_a_browser_is_opened_only_where_one_can_be_seen() -> None:
+def test_has_display_requires_non_empty_display_variable() -> None:
     assert has_display({"WAYLAND_DISPLAY": "wayland-0"})
     assert not has_display({"DISPLAY": ""})

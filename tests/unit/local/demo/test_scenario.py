@@ -1,4 +1,4 @@
-"""The demonstration's own patience: it must not end while a node has yet to hear of the last commit."""
+"""The scripted demo: its end condition, its timeouts and its consistency checks."""
 
 import itertools
 from contextlib import closing
@@ -9,7 +9,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.local.demo import scenario as story
+from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
 from appliance.operator.views import Status, UpdateView
 from tests.unit.local.test_cluster_checks import Node, cluster
@@ -27,62 +27,62 @@ class Silent:
     def show_statuses(self, states: dict[str, Status | None]) -> None: ...
 
 
-def test_it_is_over_only_when_every_node_has_heard_of_the_last_round() -> None:
+def test_scenario_finishes_only_when_every_node_has_last_round() -> None:
     lineage = [entry(round_, 0.9) for round_ in range(ROUNDS + 1)]
     nodes = [Node(f"node{number}", version=ROUNDS, models=lineage) for number in range(3)]
-    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as story:
+    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as demo:
         nodes[2].version = ROUNDS - 1
-        story.poll()
-        assert not story.is_finished(), "one node lacks the last round"
-        nodes[2].answers = False
-        story.poll()
-        assert not story.is_finished(), "one node does not answer"
-        nodes[2].answers, nodes[2].version = True, ROUNDS
-        story.poll()
-        assert story.is_finished()
+        demo.poll()
+        assert not demo.is_finished(), "one node lacks the last round"
+        nodes[2].responds = False
+        demo.poll()
+        assert not demo.is_finished(), "one node does not respond"
+        nodes[2].responds, nodes[2].version = True, ROUNDS
+        demo.poll()
+        assert demo.is_finished()
 
 
-def test_it_waits_as_long_as_rounds_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a slow machine too: each round has the limit for itself."""
-    clock = itertools.count(0.0, story.STEP_TIMEOUT_S / 3)
+def test_wait_for_round_times_out_only_when_rounds_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout applies to each round separately, so a slow machine does not trip it."""
+    clock = itertools.count(0.0, scenario.STEP_TIMEOUT_S / 3)
     monkeypatch.setattr(
         "appliance.local.cluster_checks.time", SimpleNamespace(monotonic=clock.__next__, sleep=lambda _: None)
     )
     nodes = [Node(f"node{number}", version=None) for number in range(3)]
 
     class Slow(Silent):
-        """Commits a round whenever somebody looks, but not the last one."""
+        """Commits a round at every poll, except the last round."""
 
         def show_statuses(self, states: dict[str, Status | None]) -> None:
             lineage = [entry(round_, 0.9) for round_ in range(min(len(nodes[0].models) + 1, ROUNDS))]
             for node in nodes:
                 node.models, node.version = lineage, len(lineage) - 1
 
-    with closing(DemoScenario(cluster(*nodes), ROUNDS, Slow())) as told:
-        told.wait_for_round(ROUNDS - 1)
-        with pytest.raises(OperatorError, match=f"in vain for round {ROUNDS}"):
-            told.wait_for_round(ROUNDS)
+    with closing(DemoScenario(cluster(*nodes), ROUNDS, Slow())) as demo:
+        demo.wait_for_round(ROUNDS - 1)
+        with pytest.raises(OperatorError, match=f"timed out .* round {ROUNDS}"):
+            demo.wait_for_round(ROUNDS)
 
 
-def test_nodes_agree_when_one_knows_less_of_the_same_models() -> None:
+def test_check_lineages_accepts_prefix_and_rejects_fork() -> None:
     lineage = [entry(round_, 0.9) for round_ in range(ROUNDS + 2)]
     other = [msgspec.structs.replace(model, here=not model.here) for model in lineage[:-1]]
     nodes = [Node("node0", models=lineage), Node("node1", models=other), Node("node2", models=lineage)]
-    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as story:
-        story.check_lineages()
-        assert story.lineage == lineage
+    with closing(DemoScenario(cluster(*nodes), ROUNDS, Silent())) as demo:
+        demo.check_lineages()
+        assert demo.lineage == lineage
         nodes[1].models = [*lineage[:-2], msgspec.structs.replace(lineage[-2], digest=compute_digest(b"fork"))]
-        with pytest.raises(OperatorError, match="the lineage of node1 is another one"):
-            story.check_lineages()
+        with pytest.raises(OperatorError, match="lineage of node1 differs"):
+            demo.check_lineages()
 
 
-def test_a_node_that_trains_twice_for_a_round_ends_the_demonstration() -> None:
+def test_poll_fails_when_node_retrains_for_same_round() -> None:
     node = Node("node1")
-    with closing(DemoScenario(cluster(node), ROUNDS, Silent())) as story:
-        story.poll()
+    with closing(DemoScenario(cluster(node), ROUNDS, Silent())) as demo:
+        demo.poll()
         node.update = UpdateView(STATUS.round, 100, 0.9, 0.1)
         node.progress = None
-        story.poll()
+        demo.poll()
         node.progress = 0.4
-        with pytest.raises(OperatorError, match=f"node1 trains twice for round {STATUS.round}"):
-            story.poll()
+        with pytest.raises(OperatorError, match=f"node1 is retraining for round {STATUS.round}"):
+            demo.poll()

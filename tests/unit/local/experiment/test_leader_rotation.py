@@ -1,4 +1,4 @@
-"""Rotation: turns are told apart, counted, and judged for fairness."""
+"""The leader rotation experiment: extracting tenures, counting periods, and the fairness criterion."""
 
 from appliance.local.experiment.leader_rotation import Tenure, build_result, extract_tenures, first_full_periods
 from appliance.local.experiment.result import GanttChart
@@ -8,7 +8,7 @@ from tests.unit.operator.entries import entry
 NODES = ["node0", "node1", "node2", "node3", "node4"]
 
 
-def test_turns_are_from_election_to_resignation() -> None:
+def test_tenure_lasts_from_election_to_step_down() -> None:
     changes = [
         RoleChange(9.0, 2, "node1", "candidate", "leader"),
         RoleChange(1.0, 0, "node0", "follower", "candidate"),
@@ -23,7 +23,7 @@ def _turns(order: list[int]) -> list[Tenure]:
     return [Tenure(NODES[who], term, 100 + 5.0 * term, 105 + 5.0 * term) for term, who in enumerate(order, start=1)]
 
 
-def test_seven_periods_by_turns_are_fair() -> None:
+def test_seven_periods_in_rotation_are_fair() -> None:
     lineage = [entry(round_, term=1 + round_ // 2) for round_ in range(6)]
     result = build_result(_turns([3, 0, 1, 2, 4, 0, 1]), NODES, lineage, data="digits")
     assert result.reached
@@ -46,27 +46,27 @@ def test_seven_periods_by_turns_are_fair() -> None:
     assert (figure.spans[1].begin, figure.spans[1].end) == (5.0, 10.0)
 
 
-def test_a_turn_cut_short_is_no_period_and_is_told() -> None:
-    """As it was once on a machine of two cores and a load of 35."""
+def test_interrupted_tenure_is_reported_and_not_counted_as_period() -> None:
+    """An overloaded machine (two cores, load average 35) can cause such an unplanned election."""
     turns = _turns([3, 0, 1, 2])
     turns.insert(2, Tenure("node4", 9, 113.0, 113.9))
     assert [turn.is_full_period for turn in turns] == [True, True, False, True, True]
     assert first_full_periods(turns, 3) == turns[:4]
     assert first_full_periods(turns, 5) == turns
     result = build_result(turns, NODES, [], data="digits")
-    assert "4 periods, 4 resignations, and 1 turn cut short by an election that nobody asked for;" in result.findings[0]
+    assert "4 periods, 4 resignations, and 1 turn cut short" in result.findings[0]
     assert result.settings["periods"] == 4
     assert [row["is_whole"] for row in result.rows] == ["yes", "yes", "no", "yes", "yes"]
 
 
-def test_more_than_twice_a_share_is_unfair() -> None:
+def test_leading_more_than_twice_fair_share_is_unfair() -> None:
     unfair = build_result(_turns([0, 1] * 10), NODES, [], data="digits")
     assert unfair.findings[0].startswith("NOT fair: a node led 10 of 20")
     assert not unfair.reached
     assert build_result(_turns([0, 1, 2, 0, 1, 3, 0, 1, 4, 0]), NODES, [], data="digits").reached
 
 
-def test_a_few_periods_that_each_have_another_leader_are_fair() -> None:
+def test_few_periods_with_distinct_leaders_are_fair() -> None:
     result = build_result(_turns([2, 0]), NODES, [], data="digits")
     assert result.reached
-    assert "each node led 0 or 1 times, nobody more than once" in result.findings[0]
+    assert "led 0 or 1 times, none more than once" in result.findings[0]

@@ -1,4 +1,4 @@
-"""Results as files and on a terminal: whole, readable, 80 columns, and never a half one."""
+"""Experiment reports: JSON, CSV, Markdown, plots and terminal output."""
 
 import csv
 import io
@@ -29,7 +29,7 @@ RESULT = Result(
     name="table1",
     title="Table I",
     method=["Five nodes train.", "Once."],
-    findings=["The aggregated model has 96.20%; paper: 96.04%."],
+    findings=["The aggregated model reaches 96.20%; paper: 96.04%."],
     reached=True,
     settings={"data": "mnist", "batch_size": 64},
     rows=[{"seed": 0, "model": "a|b", "loss": 0.25}, {"seed": 1, "model": 'c"d', "loss": None}],
@@ -58,7 +58,7 @@ RESULT = Result(
 )
 
 
-def test_json_holds_all_that_was_measured_and_how() -> None:
+def test_json_contains_measurements_settings_and_environment() -> None:
     content = json.loads(report.to_json(RESULT, CIRCUMSTANCES, NOW))
     assert content["experiment"] == "table1"
     assert content["at"] == "2026-01-02T03:04:05+00:00"
@@ -68,30 +68,30 @@ def test_json_holds_all_that_was_measured_and_how() -> None:
     assert content["reached"] is True
 
 
-def test_csv_is_read_again_as_it_was() -> None:
+def test_csv_round_trips_special_characters() -> None:
     rows = list(csv.DictReader(io.StringIO(report.to_csv(RESULT))))
     assert rows == [{"seed": "0", "model": "a|b", "loss": "0.25"}, {"seed": "1", "model": 'c"d', "loss": ""}]
 
 
-def test_the_report_stands_by_itself() -> None:
+def test_markdown_report_is_self_contained() -> None:
     assert report.to_markdown(RESULT, CIRCUMSTANCES, NOW, ["lines.png", "lines.svg"]) == (
         "# Table I\n\n"
-        "- The aggregated model has 96.20%; paper: 96.04%.\n\n"
+        "- The aggregated model reaches 96.20%; paper: 96.04%.\n\n"
         "**Means**\n\n"
         "| model | accuracy |\n"
         "|---|---:|\n"
         "| a\\|b | 94.00% |\n"
         "| [bold]c | 95.00% |\n\n"
         "![lines](lines.png)\n\n"
-        "## How it was measured\n\n"
+        "## Method\n\n"
         "Five nodes train.\n\n"
         "Once.\n\n"
         "Run by p2pfl-node, 2026-01-02T03:04:05+00:00: version 0.1.0, cores 2. Settings: data mnist, batch size 64.\n\n"
-        "All that was measured is in `table1.csv` and `table1.json`.\n"
+        "All measurements are in `table1.csv` and `table1.json`.\n"
     )
 
 
-def test_without_matplotlib_one_sentence_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_without_matplotlib_skips_plots_and_prints_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plots, "is_available", lambda: False)
     files = report.write(RESULT, tmp_path, CIRCUMSTANCES, NOW)
     assert {file.name for file in files} == {file.name for file in tmp_path.iterdir()}
@@ -109,7 +109,7 @@ def _shown(files: list[Path]) -> str:
     return output.getvalue()
 
 
-def test_what_is_shown_is_plain_text_of_80_columns(tmp_path: Path) -> None:
+def test_terminal_output_is_plain_text_within_80_columns(tmp_path: Path) -> None:
     shown = _shown([tmp_path / f"a-rather-long-name-of-a-file-{number}.json" for number in range(5)])
     assert "[bold]c" in shown, "a table's cells are text, not markup"
     assert "\x1b" not in shown
@@ -117,9 +117,9 @@ def test_what_is_shown_is_plain_text_of_80_columns(tmp_path: Path) -> None:
     assert RESULT.findings[0] in shown
 
 
-def test_a_folder_that_cannot_be_is_one_sentence(tmp_path: Path) -> None:
+def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(OperatorError, match=r"file/results: can't be made \(Not a directory\); .* --out"):
+    with pytest.raises(OperatorError, match=r"file/results: .*\(Not a directory\); .* --out"):
         report.create_output_dir(tmp_path / "file" / "results")
     with pytest.raises(OperatorError, match=r"missing: can't be written \(No such file or directory\); .* --out"):
         report.write(RESULT, tmp_path / "missing", CIRCUMSTANCES, NOW)
@@ -127,7 +127,7 @@ def test_a_folder_that_cannot_be_is_one_sentence(tmp_path: Path) -> None:
 
 # Matplotlib's own dependencies deprecate each other's names now and then.
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::PendingDeprecationWarning")
-def test_each_figure_is_drawn_as_png_and_svg(tmp_path: Path) -> None:
+def test_each_figure_is_drawn_as_png_and_reproducible_svg(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="plots are an extra")
     files = plots.draw_all(RESULT.figures, tmp_path)
     names = ["lines", "points", "bars", "spans"]

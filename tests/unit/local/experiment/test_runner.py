@@ -1,4 +1,4 @@
-"""The laboratory's clusters: made apart from each other, and gone afterwards."""
+"""The experiment runner: separate temporary clusters, cleanup, and progress output."""
 
 import io
 from pathlib import Path
@@ -12,7 +12,7 @@ from appliance.config.cluster_init import ClusterPlan
 from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
 
 
-def test_a_laboratory_is_gone_when_it_is_left() -> None:
+def test_temporary_runner_removes_its_clusters_on_exit() -> None:
     with ExperimentRunner.temporary(Data(), ProgressReporter(Console(file=io.StringIO()))) as laboratory:
         first, second = (laboratory.new_cluster(ClusterPlan(nodes=1))[0] for _ in range(2))
         assert first != second
@@ -20,7 +20,7 @@ def test_a_laboratory_is_gone_when_it_is_left() -> None:
     assert not laboratory.directory.exists()
 
 
-def test_progress_on_what_is_no_terminal_is_plain_lines() -> None:
+def test_progress_without_terminal_prints_only_log_lines() -> None:
     output = io.StringIO()
     with ProgressReporter(Console(file=output, width=80)) as reporter:
         reporter.step("a step", 1, 3)
@@ -29,7 +29,7 @@ def test_progress_on_what_is_no_terminal_is_plain_lines() -> None:
     assert output.getvalue().count("\n") == 1
 
 
-def test_data_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
+def test_missing_data_error_names_data_path(tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"^data.path: .*$"):
         ExperimentRunner(
             Data(source="mnist", path=tmp_path / "none"), ProgressReporter(Console(file=io.StringIO())), tmp_path

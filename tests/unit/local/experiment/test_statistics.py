@@ -1,17 +1,17 @@
-"""What is said of several measurements is what textbooks say."""
+"""Summary statistics, quantiles and text histograms of measurements."""
 
 import pytest
 
 from appliance.local.experiment.statistics import MAX_BAR_WIDTH, DurationStats, SummaryStats, text_histogram
 
 
-def test_a_spread_is_mean_and_sample_deviation() -> None:
+def test_summary_uses_sample_standard_deviation() -> None:
     spread = SummaryStats.from_values([2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0])
     assert (spread.count, spread.mean, spread.least, spread.most) == (8, 5.0, 2.0, 9.0)
     assert spread.deviation == pytest.approx((32 / 7) ** 0.5)
 
 
-def test_one_measurement_has_no_spread() -> None:
+def test_single_value_has_zero_deviation() -> None:
     assert SummaryStats.from_values([0.96]) == SummaryStats(1, 0.96, 0.0, 0.96, 0.96)
 
 
@@ -20,16 +20,16 @@ def test_one_measurement_has_no_spread() -> None:
     [
         ([0.5], DurationStats(0.5, 0.5, 0.5, 0.5, 0.5)),
         ([float(number) for number in range(100, 0, -1)], DurationStats(1.0, 50.5, 90.0, 99.0, 100.0)),
-        # Nearest rank: of ten the 9th, and of eleven the 10th, not one that never occurred.
+        # Nearest rank: p90 is the 9th of ten values and the 10th of eleven, never an interpolated value.
         ([float(number) for number in range(1, 11)], DurationStats(1.0, 5.5, 9.0, 10.0, 10.0)),
         ([float(number) for number in range(1, 12)], DurationStats(1.0, 6.0, 10.0, 11.0, 11.0)),
     ],
 )
-def test_quantiles_are_by_nearest_rank(seconds: list[float], expected: DurationStats) -> None:
+def test_quantiles_use_nearest_rank(seconds: list[float], expected: DurationStats) -> None:
     assert DurationStats.from_values(seconds) == expected
 
 
-def test_bars_show_every_step_from_the_first_to_the_last() -> None:
+def test_histogram_includes_empty_bins() -> None:
     assert text_histogram([0.55, 0.58, 0.81], 0.1) == [
         "  0.50 to  0.60    2 ##",
         "  0.60 to  0.70    0",
@@ -38,7 +38,7 @@ def test_bars_show_every_step_from_the_first_to_the_last() -> None:
     ]
 
 
-def test_bars_fit_a_terminal_however_many_there_are() -> None:
+def test_histogram_bars_are_scaled_to_fit_terminal() -> None:
     lines = text_histogram([0.55] * 1000 + [0.75] * 500, 0.1)
     assert [line.count("#") for line in lines] == [MAX_BAR_WIDTH, 0, MAX_BAR_WIDTH // 2]
     assert max(map(len, lines)) <= 80

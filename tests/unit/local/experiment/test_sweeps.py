@@ -1,4 +1,4 @@
-"""Kills and learning rates: what is said of them is what was measured."""
+"""Results of the failover experiment and the learning rate sweep."""
 
 from appliance.local.experiment import failover, learning_rate
 from appliance.local.experiment.failover import FailoverSample
@@ -10,7 +10,7 @@ from tests.unit.operator.entries import entry
 KILLS = [FailoverSample(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]
 
 
-def test_kills_are_summed_up_beside_the_papers_twenty_seconds() -> None:
+def test_failover_result_compares_election_time_with_paper() -> None:
     result = failover.build_result(KILLS, [], data="mnist", seed=3)
     assert result.reached
     assert result.findings[0] == (
@@ -20,10 +20,10 @@ def test_kills_are_summed_up_beside_the_papers_twenty_seconds() -> None:
     assert result.rows[9] == {"kill": 10, "victim": "node4", "leader_s": 1.4, "model_s": 3.25}
 
 
-def test_two_leaders_in_a_term_are_told_and_nothing_is_reached() -> None:
-    result = failover.build_result(KILLS, ["term 3 has the leaders ['a', 'b']"], data="mnist", seed=3)
+def test_failover_result_fails_on_safety_violation() -> None:
+    result = failover.build_result(KILLS, ["a reports multiple leaders in term 3"], data="mnist", seed=3)
     assert not result.reached
-    assert "term 3 has the leaders" in result.findings[2]
+    assert "a reports multiple leaders in term 3" in result.findings[2]
 
 
 def _trial(rate: float, *accuracies: float, diverged: bool = False) -> Trial:
@@ -32,11 +32,11 @@ def _trial(rate: float, *accuracies: float, diverged: bool = False) -> Trial:
     return Trial(rate, models, updates, diverged)
 
 
-def test_the_best_rate_is_told_and_a_diverged_one_leaves_a_gap() -> None:
+def test_sweep_reports_best_rate_and_leaves_gap_for_diverged_trial() -> None:
     trials = [_trial(1e-5, 0.2, 0.3), _trial(1e-3, 0.9, 0.95), _trial(1e-2, 0.93, 0.94), _trial(1.0, diverged=True)]
     result = learning_rate.build_result(trials, 2, 1, is_mnist=True)
     assert result.reached
-    assert "is 95.00%, at learning rate 0.001; the least loss 0.0500" in result.findings[0]
+    assert "is 95.00%, at learning rate 0.001; the lowest loss is 0.0500" in result.findings[0]
     assert "30.00% at 1e-05, diverged at 1" in result.findings[1]
     assert result.tables[0].rows[1] == ("0.001", "0.0500", "95.00%", "0.5000", "91.00%")
     assert result.tables[0].rows[3] == ("1", "diverged", "diverged", "", "")
@@ -50,7 +50,7 @@ def test_the_best_rate_is_told_and_a_diverged_one_leaves_a_gap() -> None:
     assert [row["participants_accuracy"] for row in result.rows[:3]] == [None, None, 0.91]
 
 
-def test_a_best_rate_at_an_end_of_the_sweep_shows_no_optimum() -> None:
+def test_best_rate_at_end_of_sweep_is_not_reported_as_optimum() -> None:
     result = learning_rate.build_result([_trial(1e-5, 0.2), _trial(1e-3, 0.9)], 1, 1, is_mnist=False)
     assert not result.reached
     assert "NOT shown" in result.findings[1]

@@ -1,4 +1,4 @@
-"""Table II: each change belongs to the step of the paper that it is part of."""
+"""The paper's Table II: assigning role changes to its steps."""
 
 from appliance.local.experiment.table_two import build_result, label_steps
 from appliance.local.timeline import Timeline
@@ -8,7 +8,7 @@ NODES = ["node0", "node1", "node2"]
 
 
 def timeline(*changes: tuple[float, int, str, str, str]) -> Timeline:
-    """Return the timeline of (second, term, node, before, after), as the nodes themselves tell it."""
+    """Return a timeline of self-reported role changes: (second, term, node, before, after)."""
     made = Timeline(NODES, 0.0)
     for at, term, node, before, after in changes:
         made.add_elections(node, [RoleChange(at, term, node, before, after)])
@@ -26,7 +26,7 @@ HANDED_OVER = (
 )
 
 
-def test_the_papers_steps_are_named() -> None:
+def test_role_changes_are_labelled_with_steps_of_paper() -> None:
     steps = label_steps(timeline(*ELECTED, *HANDED_OVER).rows())
     assert [(step.name, "".join(step.row.states.values())) for step in steps] == [
         ("start", "FFF"),
@@ -38,27 +38,27 @@ def test_the_papers_steps_are_named() -> None:
     ]
 
 
-def test_a_candidate_that_gives_way_belongs_to_the_same_step() -> None:
+def test_losing_candidate_belongs_to_same_election_step() -> None:
     rival = (1.05, 1, "node0", "follower", "candidate"), (1.15, 1, "node0", "candidate", "follower")
     names = [step.name for step in label_steps(timeline(*ELECTED, *rival).rows())]
     assert names == ["start", *["election"] * 4]
 
 
-def test_the_sequence_is_reached_and_timed() -> None:
+def test_complete_sequence_succeeds_and_reports_reelection_time() -> None:
     result = build_result(timeline(*ELECTED, *HANDED_OVER).rows(), data="digits")
     assert result.reached
     assert "node1 is elected; when it resigns, node2 is elected" in result.findings[0]
     assert "0.20 s" in result.findings[1]
     assert result.tables[0].rows[-1] == ("re-election", "5.20 s", "2", "F", "F", "L")
-    assert result.rows[1]["what"] == "node1 stands"
+    assert result.rows[1]["what"] == "node1 campaigns"
     assert result.rows[1]["node1"] == "C"
 
 
-def test_without_another_leader_it_is_not_reached() -> None:
+def test_result_fails_without_second_leader() -> None:
     result = build_result(timeline(*ELECTED).rows(), data="digits")
     assert not result.reached
     assert result.findings[0].startswith("NOT")
 
 
-def test_with_two_leaders_at_the_end_it_is_not_reached() -> None:
+def test_result_fails_with_two_leaders_at_end() -> None:
     assert not build_result(timeline(*ELECTED, HANDED_OVER[0], HANDED_OVER[2]).rows(), data="digits").reached

@@ -1,4 +1,4 @@
-"""The made-up payments are what the story says of them, and always the same."""
+"""The synthetic payments match the fraud demo's description, and are reproducible."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ from appliance.local.fraud.payments import (
 
 
 @pytest.mark.parametrize("bank", range(BANKS))
-def test_each_bank_lacks_kinds_of_fraud_and_is_tested_on_all(bank: int) -> None:
+def test_bank_trains_on_some_fraud_types_and_is_evaluated_on_all(bank: int) -> None:
     trained, tested = (
         generate_payments(bank, SEEDS[0], held_out=False),
         generate_payments(bank, SEEDS[0], held_out=True),
@@ -31,7 +31,7 @@ def test_each_bank_lacks_kinds_of_fraud_and_is_tested_on_all(bank: int) -> None:
         assert not made.label[made.fraud_type < 0].any()
 
 
-def test_a_model_that_finds_all_fraud_reaches_what_the_table_says() -> None:
+def test_perfect_detector_reaches_documented_f1() -> None:
     made = [generate_payments(bank, seed, held_out=True) for bank in range(BANKS) for seed in SEEDS]
     fraud, noticed = (
         np.concatenate([each.fraud_type >= 0 for each in made]),
@@ -40,8 +40,8 @@ def test_a_model_that_finds_all_fraud_reaches_what_the_table_says() -> None:
     assert 2 * (fraud & noticed).sum() / (fraud.sum() + noticed.sum()) == pytest.approx(scenario.PERFECT_F1, abs=0.005)
 
 
-def test_the_payments_do_not_change() -> None:
-    """Results of other payments can't be compared with those that are published."""
+def test_generated_payments_match_golden_values() -> None:
+    """Results on different payments would not be comparable with the published ones."""
     made = generate_payments(0, SEEDS[0], held_out=True)
     assert np.bincount(made.fraud_type + 1).tolist() == [19845, 20, 48, 68, 19]
     assert made.columns["amount"].sum() == pytest.approx(2382732.4, abs=1)

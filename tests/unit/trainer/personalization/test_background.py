@@ -1,4 +1,4 @@
-"""What a trainer does for its own site between two rounds, and when it does nothing."""
+"""Local-only training in the background, and the conditions under which it does not run."""
 
 import threading
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ from tests.unit.trainer.personalization.test_local_model import STUDY, Sums, sam
 
 
 class Process:
-    """What a trainer's process is to this thread."""
+    """A fake task process that hosts the background trainer."""
 
     def __init__(self, folder: Path) -> None:
         self.node = Node(folder / "state")
@@ -45,14 +45,14 @@ class Process:
         )
 
     def waits_for_comparison(self, study: Study = STUDY) -> None:
-        """Leave a study whose rounds have ended before this site was done."""
+        """Record a study that ended before this site compared its local model with the global one."""
         model = Trainer(study.training, Sums(samples(120), samples(40, 1))).initial_model()
         self.files.put(LocalModelRecord(study, waiting=(self.node.models.put(model),)))
 
 
 @pytest.fixture
 def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process]:
-    for name, seconds in (("LOOK_EVERY_S", 0.05), ("LOOK_AGAIN_S", 0.02), ("DELETED_AFTER_S", 0.2)):
+    for name, seconds in (("POLL_INTERVAL_S", 0.05), ("RETRY_INTERVAL_S", 0.02), ("DELETION_GRACE_S", 0.2)):
         monkeypatch.setattr(background, name, seconds)
     process = Process(tmp_path)
     with process.node:
@@ -61,10 +61,10 @@ def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process
         assert process.meanwhile.stop()
 
 
-def test_what_a_study_left_over_is_done_once_the_cluster_is_idle(process: Process) -> None:
+def test_unfinished_comparison_is_completed_when_cluster_is_idle(process: Process) -> None:
     process.waits_for_comparison()
     process.node.spare(studies={STUDY.name: STUDY.digest})
-    own = until(lambda: _compared(process), "it has learned, and compared")
+    own = until(lambda: _compared(process), "the local model is trained and compared")
     assert own.model is not None
     assert process.node.judgements.get(STUDY.name) is not None
     assert not process.left.is_set()
@@ -75,29 +75,29 @@ def _compared(process: Process) -> LocalModelRecord | None:
     return own if own is not None and own.parts else None
 
 
-def test_a_process_that_has_read_one_studys_data_leaves_another_study_to_the_next(process: Process) -> None:
+def test_process_exits_before_loading_data_of_another_study(process: Process) -> None:
     other = Study("other")
     process.read(other)
     process.waits_for_comparison()
     process.node.spare(studies={STUDY.name: STUDY.digest}, is_idle=False)
     process.approvals.add(other, "alice")
-    assert not process.left.wait(0.3), "a study trains, whose next round needs this process"
+    assert not process.left.wait(0.3), "an active study needs this process for its next round"
     process.node.spare(studies={STUDY.name: STUDY.digest})
     assert process.left.wait(10)
 
 
-@pytest.mark.parametrize("why", ["hours", "approval", "unknown", "another study", "a first model"])
-def test_no_time_for_itself(process: Process, why: str) -> None:
+@pytest.mark.parametrize("obstacle", ["hours", "approval", "unknown", "another study", "initial model"])
+def test_background_training_does_not_run_unless_allowed_and_idle(process: Process, obstacle: str) -> None:
     process.waits_for_comparison()
-    if why == "approval":
+    if obstacle == "approval":
         process.approvals.remove(STUDY)
-    if why == "a first model":  # no study trains yet; who wants to start one waits for it
+    if obstacle == "initial model":  # no study is training yet, but a user is waiting for one to start
         process.node.assign(WorkOrder("first", 0, None, Study("other")))
-        until(lambda: process.node.desk.current, "the node needs something")
+        until(lambda: process.node.desk.current, "the order is enqueued")
     process.node.spare(
-        studies=None if why == "unknown" else {STUDY.name: STUDY.digest},
-        may_train=why != "hours",
-        is_idle=why != "another study",
+        studies=None if obstacle == "unknown" else {STUDY.name: STUDY.digest},
+        may_train=obstacle != "hours",
+        is_idle=obstacle != "another study",
     )
     assert not process.left.wait(0.3)
     assert not process.has_read
@@ -105,13 +105,13 @@ def test_no_time_for_itself(process: Process, why: str) -> None:
     assert process.files.get(STUDY.name) is not None
 
 
-def test_what_was_learned_for_a_deleted_study_is_removed(process: Process) -> None:
+def test_local_model_of_deleted_study_is_removed(process: Process) -> None:
     process.read(Study("other"))
     kept = Study("kept")
     for study in (STUDY, kept):
         process.files.put(LocalModelRecord(study, model=process.files.put_model(study.name, b"weights")))
     process.node.spare(studies=None)
-    assert not process.left.wait(0.5), "a node that has no leader may not know it yet"
+    assert not process.left.wait(0.5), "a node without a leader may not know the list of studies yet"
     assert process.files.records().keys() == {STUDY.name, "kept"}
     process.node.spare(studies={"kept": kept.digest})
     until(lambda: process.files.get(STUDY.name) is None, "it is removed")

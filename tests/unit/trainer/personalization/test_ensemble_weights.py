@@ -1,4 +1,4 @@
-"""The rule by which a site answers with two models."""
+"""The ensemble of a site's local model and the global model: mixing weight and class prior offset."""
 
 import pytest
 import torch
@@ -9,7 +9,7 @@ from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, 
 
 
 def _rows(count: int, seed: int, knows: float = 1.0) -> tuple[Tensor, Tensor]:
-    """Return a model's logits for rows of two classes, a third of the second one, and their classes."""
+    """Return a model's logits and the targets for a binary task in which a third of the samples are positive."""
     random = torch.Generator().manual_seed(seed)
     targets = (torch.rand(count, generator=random) < 1 / 3).long()
     odds = knows * (2.0 * targets - 1.0) + torch.randn(count, generator=random) - 0.7
@@ -20,7 +20,7 @@ def _loss(outputs: Tensor, targets: Tensor) -> float:
     return float(functional.cross_entropy(outputs, targets))
 
 
-def test_the_answer_is_the_mean_of_probabilities() -> None:
+def test_ensemble_predicts_weighted_mean_of_probabilities() -> None:
     alone, common = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
     part = EnsembleWeights(0.25, [0.5, -0.5])
     wanted = 0.25 * alone.softmax(1) + 0.75 * (common + torch.tensor([0.5, -0.5])).softmax(1)
@@ -30,8 +30,8 @@ def test_the_answer_is_the_mean_of_probabilities() -> None:
 
 
 @pytest.mark.parametrize("rows", [20, 60, 2000])
-def test_a_common_model_that_says_the_contrary_costs_next_to_nothing(rows: int) -> None:
-    """Somebody's labels are swapped, and the site's few held-out rows notice."""
+def test_inverted_global_model_barely_increases_ensemble_loss(rows: int) -> None:
+    """Another site has flipped labels; even a small validation set detects that."""
     costs = []
     for seed in range(20):
         alone, targets = _rows(rows, seed)
@@ -41,7 +41,7 @@ def test_a_common_model_that_says_the_contrary_costs_next_to_nothing(rows: int) 
     assert sum(costs) / len(costs) < 0.02
 
 
-def test_a_few_rows_hardly_move_the_share_and_many_decide() -> None:
+def test_ensemble_weight_stays_near_prior_with_few_samples() -> None:
     alone, targets = _rows(4, 0)
     useless, many = torch.zeros(4, 2), _rows(4000, 1)
     assert 0.2 <= fit_weights(alone, useless, targets, torch.zeros(2)).share <= 0.6
@@ -49,7 +49,7 @@ def test_a_few_rows_hardly_move_the_share_and_many_decide() -> None:
     assert fit_weights(torch.zeros(4000, 2), many[0], many[1], torch.zeros(2)).share < 0.1
 
 
-def test_the_common_model_expects_each_class_as_often_as_the_site_has_it() -> None:
+def test_offset_matches_global_model_to_local_class_frequencies() -> None:
     outputs, targets = _rows(3000, 2)
     is_kept = (targets == 0) | (torch.arange(3000) % 20 == 0)  # this site hardly ever sees the second class
     outputs, targets = outputs[is_kept], targets[is_kept]
@@ -59,7 +59,7 @@ def test_the_common_model_expects_each_class_as_often_as_the_site_has_it() -> No
     assert _loss(outputs + offset, targets) < _loss(outputs, targets) - 0.05
 
 
-def test_a_class_that_a_site_never_has_stays_possible() -> None:
+def test_offset_keeps_positive_probability_for_unseen_class() -> None:
     outputs = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
     offset = fit_offset(outputs, torch.arange(200) % 2)
     assert offset.isfinite().all()

@@ -1,4 +1,4 @@
-"""What a site learns for itself: in pieces, over restarts, and whatever goes wrong, no round notices."""
+"""A site's local model: interruptible training, restarts, failures, and comparison with the global model."""
 
 import itertools
 from collections.abc import Callable
@@ -24,7 +24,7 @@ STUDY = Study("sums", rounds=Rounds(last=6), training=Training(learning_rate=0.0
 
 
 class Sums(Task):
-    """Is the sum of three numbers above zero?"""
+    """Classifies whether the sum of three features is positive."""
 
     name = "sums"
     classes = 2
@@ -34,7 +34,7 @@ class Sums(Task):
 
 
 class Amounts(Sums):
-    """What is the sum?"""
+    """Regresses the sum of three features."""
 
     classes = 0
 
@@ -43,7 +43,7 @@ class Amounts(Sums):
 
 
 class ByItself(Sums):
-    """Trains by a loop of its own."""
+    """Uses a custom training loop."""
 
     def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
         steps = torch.optim.SGD(network.parameters(), 0.5)
@@ -62,7 +62,7 @@ def samples(rows: int, seed: int = 0, kind: type[Task] = Sums) -> Samples:
 
 
 class Site:
-    """A site's own model, and the node beside it."""
+    """A ``LocalModel`` with a fake node's model store."""
 
     def __init__(self, folder: Path, task: Task | None = None, save_s: float = 0.0) -> None:
         self.task = task or Sums(samples(120), samples(40, 1))
@@ -73,7 +73,7 @@ class Site:
         self.told: list[Gain] = []
 
     def common(self, seed: int = 1) -> Digest:
-        """Return a model that others have made, after a round on it."""
+        """Enqueue a global model, trained for one round on other data, and return its digest."""
         kind = Amounts if isinstance(self.task, Amounts) else Sums
         made = Trainer(Training(learning_rate=0.02, seed=seed), kind(samples(400, 2, kind), samples(40, 3, kind)))
         trained = made.train(made.initial_model(), round=1, stop=Event())
@@ -89,7 +89,7 @@ class Site:
 
 
 class After(Event):
-    """Is set when it was asked so often."""
+    """An event that becomes set after it has been polled the given number of times."""
 
     def __init__(self, times: int) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ class After(Event):
         return self._left < 0
 
 
-def test_a_site_trains_alone_and_compares_each_common_model(tmp_path: Path) -> None:
+def test_site_trains_local_model_and_compares_each_global_model(tmp_path: Path) -> None:
     site = Site(tmp_path)
     first = site.common()
     own = site.work()
@@ -122,15 +122,15 @@ def test_a_site_trains_alone_and_compares_each_common_model(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("save_s", [0.0, 1e-9], ids=["in memory", "on disk"])
-def test_in_pieces_it_learns_as_well_as_at_once(tmp_path: Path, save_s: float) -> None:
-    """Rounds come in between, and the process starts anew."""
+def test_interrupted_training_reaches_same_loss_as_uninterrupted(tmp_path: Path, save_s: float) -> None:
+    """Rounds interrupt the training; with checkpoints on disk, the process also restarts."""
     whole, parts = Site(tmp_path / "whole"), Site(tmp_path / "parts", save_s=save_s)
     whole.common()
     whole.work()
     digest = parts.common()
     for _ in range(200):
         own = parts.work(After(9))
-        parts.trainer.network.load(parts.models[digest])  # what a round leaves behind
+        parts.trainer.network.load(parts.models[digest])  # a round overwrites the shared network
         if own is not None and own.parts:
             break
         if save_s:
@@ -143,58 +143,61 @@ def test_in_pieces_it_learns_as_well_as_at_once(tmp_path: Path, save_s: float) -
 
 
 @pytest.mark.parametrize(
-    ("task", "why"),
+    ("task", "reason"),
     [
-        (Sums(samples(8), samples(2)), "it has too few rows: 8 to learn from, and 2 held out"),
-        (Sums(Samples(torch.randn(60, 3), torch.ones(60).long()), samples(20)), "all its rows are of one class"),
+        (Sums(samples(8), samples(2)), "it has too few samples: 8 for training and 2 for validation"),
+        (
+            Sums(Samples(torch.randn(60, 3), torch.ones(60).long()), samples(20)),
+            "all its training samples have the same class",
+        ),
     ],
 )
-def test_a_site_with_too_little_says_so_and_answers_with_the_common_model(tmp_path: Path, task: Task, why: str) -> None:
+def test_site_with_insufficient_data_falls_back_to_global_model(tmp_path: Path, task: Task, reason: str) -> None:
     site = Site(tmp_path, task)
     site.common()
     own = site.work()
     assert own is not None
-    assert (own.model, own.why, own.parts) == (None, why, {})
+    assert (own.model, own.why, own.parts) == (None, reason, {})
     [gain] = site.told
-    assert (gain.why, gain.alone, gain.own, gain.effective_metrics) == (why, None, None, gain.together)
+    assert (gain.why, gain.alone, gain.own, gain.effective_metrics) == (reason, None, None, gain.together)
 
 
 class Broken(Sums):
-    """Fails when it trains for long."""
+    """Raises an exception after 20 steps."""
 
     steps = 0
 
     def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         self.steps += 1
         if self.steps > 20:
-            raise ZeroDivisionError("a task's own fault")
+            raise ZeroDivisionError("a bug in the task")
         return super().loss(outputs, targets)
 
 
-def test_what_fails_is_a_sentence_and_not_tried_again(tmp_path: Path) -> None:
+def test_failed_training_is_reported_and_not_retried(tmp_path: Path) -> None:
     task = Broken(samples(120), samples(40, 1))
     site = Site(tmp_path, task)
     site.common()
     site.work()
     own = site.folder.get(STUDY.name)
     assert own is not None
-    assert own.why == "training alone failed: a task's own fault"
+    assert own.why == "local-only training failed: a bug in the task"
     steps = task.steps
     site.work()
     assert task.steps == steps
 
 
-def test_what_has_ended_its_process_twice_is_not_tried_a_third_time(tmp_path: Path) -> None:
+def test_training_is_not_retried_after_two_crashes(tmp_path: Path) -> None:
     for _ in range(2):
-        assert LocalModelStore(tmp_path).begin_attempt(STUDY.name) < 2  # and then it died
+        assert LocalModelStore(tmp_path).begin_attempt(STUDY.name) < 2  # and then the process crashes
     site = Site(tmp_path)
     site.common()
     own = site.work()
     assert own is not None
-    assert own.why == "its training has ended the trainer's process twice, as its log says"
+    assert own.why == "local-only training crashed the trainer process twice; see its log"
 
 
-def test_without_classes_both_models_are_shown_and_none_is_mixed(tmp_path: Path) -> None:
+def test_regression_compares_models_without_ensemble(tmp_path: Path) -> None:
     site = Site(tmp_path, Amounts(samples(120, 0, Amounts), samples(40, 1, Amounts)))
     site.common()
     own = site.work()
@@ -207,7 +210,7 @@ def test_without_classes_both_models_are_shown_and_none_is_mixed(tmp_path: Path)
     assert gain.saved == pytest.approx(gain.alone.loss - gain.together.loss, rel=1e-4)
 
 
-def test_a_task_with_a_loop_of_its_own(tmp_path: Path) -> None:
+def test_local_model_trains_with_custom_loop(tmp_path: Path) -> None:
     site = Site(tmp_path, ByItself(samples(120), samples(40, 1)))
     site.common()
     for _ in itertools.repeat(None, 100):
@@ -218,7 +221,7 @@ def test_a_task_with_a_loop_of_its_own(tmp_path: Path) -> None:
     assert site.told[0].alone.accuracy > 0.8
 
 
-def test_once_its_rows_have_changed_a_site_learns_anew(tmp_path: Path) -> None:
+def test_local_model_is_retrained_when_data_changes(tmp_path: Path) -> None:
     site = Site(tmp_path)
     digest = site.common()
     before = site.work()
@@ -231,7 +234,7 @@ def test_once_its_rows_have_changed_a_site_learns_anew(tmp_path: Path) -> None:
     assert now.parts.keys() == {digest}
 
 
-def test_a_model_that_the_node_keeps_no_longer_is_left_out(tmp_path: Path) -> None:
+def test_global_model_deleted_from_node_is_skipped(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.models.pop(site.common())
     kept = site.common(seed=2)
@@ -240,11 +243,11 @@ def test_a_model_that_the_node_keeps_no_longer_is_left_out(tmp_path: Path) -> No
     assert (own.waiting, {*own.parts}) == ((), {kept})
 
 
-def test_a_file_that_can_not_be_read_is_set_aside(tmp_path: Path) -> None:
+def test_unreadable_record_is_quarantined(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.common()
     site.work()
     path = tmp_path / "own" / "sums.json"
-    path.write_bytes(msgspec.json.encode({"study": "of a later version"}))
+    path.write_bytes(msgspec.json.encode({"study": "from a newer version"}))
     assert LocalModelStore(tmp_path).get("sums") is None
     assert (tmp_path / "own" / "sums.json.unreadable").exists()

@@ -1,4 +1,4 @@
-"""A task that learns in milliseconds, and a study of it with a privacy budget."""
+"""A task that trains in milliseconds, and helpers for a study of it with differential privacy."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ TRAINING = Training(batch_size=20, learning_rate=0.1)
 
 
 class Points(Task):
-    """Tells points on the right from those on the left."""
+    """Classifies points by the sign of their first coordinate."""
 
     name = "points"
     classes = 2

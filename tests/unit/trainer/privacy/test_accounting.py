@@ -1,4 +1,4 @@
-"""What the ledger says has been spent, beside an independent calculation."""
+"""Privacy accounting and noise calibration, checked against Opacus and dp-accounting."""
 
 import warnings
 
@@ -27,12 +27,12 @@ NEARLY_NOTHING = 1e-9
 
 
 def spent(noise: float, rate: float, steps: int, rounds: int = 10) -> PrivacySpent:
-    """Return what only training has spent."""
+    """Return the privacy spent by training alone."""
     return PrivacySpent(PrivacyPlan(1e-5, 1.0, 1000, 100, rounds, steps, rate, noise), rounds, NEARLY_NOTHING)
 
 
 def by_opacus(*studies: PrivacySpent) -> float:
-    """Return the epsilon by numerical composition of privacy random variables (Gopi et al. 2021), as Opacus has it."""
+    """Return the epsilon from the PRV accountant of Opacus (numerical composition, Gopi et al. 2021)."""
     with warnings.catch_warnings(action="ignore"):
         from opacus.accountants import PRVAccountant  # noqa: PLC0415 - warns as it is imported
 
@@ -49,13 +49,13 @@ def by_opacus(*studies: PrivacySpent) -> float:
         (spent(3.0, 0.5, 2), spent(1.0, 0.01, 50)),
     ],
 )
-def test_the_ledger_agrees_with_the_accountant_of_opacus(studies: tuple[PrivacySpent, ...]) -> None:
+def test_epsilon_matches_opacus_prv_accountant(studies: tuple[PrivacySpent, ...]) -> None:
     ours, theirs = compute_epsilon(studies), by_opacus(*studies)
     assert ours == pytest.approx(theirs, rel=0.02)
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 8.0, 500.0])
-def test_a_plan_spends_its_budget_by_the_last_round_and_no_more(epsilon: float) -> None:
+def test_calibrated_plan_spends_full_budget_by_last_round(epsilon: float) -> None:
     wanted = study(epsilon=epsilon, last=20)
     plan = calibrate_plan(wanted, full_budget_sigma(wanted), train_size=400, validation_size=100)
     assert (plan.steps, plan.rate, plan.rounds) == (20, 0.05, 20)
@@ -70,7 +70,7 @@ def test_a_plan_spends_its_budget_by_the_last_round_and_no_more(epsilon: float) 
     assert compute_epsilon((PrivacySpent(plan, 10),)) < compute_epsilon((everything,))
 
 
-def test_a_study_that_only_judges_has_the_budget_for_that() -> None:
+def test_evaluation_only_study_spends_full_budget_on_evaluation() -> None:
     wanted = replace(study(epsilon=3.0, last=0), initial="study:points")
     plan = calibrate_plan(wanted, full_budget_sigma(wanted), train_size=400, validation_size=100)
     judged = PrivacySpent(plan).with_charge(fraction=plan.evaluation_fraction)
@@ -80,8 +80,8 @@ def test_a_study_that_only_judges_has_the_budget_for_that() -> None:
     assert judged.with_charge(rounds=1) is None
 
 
-def test_epsilon_is_about_one_row_more_or_less() -> None:
-    """As ``dp-accounting`` defines it. What was spent when such a row moved others counts as another content."""
+def test_epsilon_uses_add_or_remove_one_adjacency() -> None:
+    """Spending from versions in which one sample could change the split of others uses replace-one adjacency."""
     wanted = study(epsilon=3.0, last=10)
     everything = PrivacySpent(
         calibrate_plan(wanted, full_budget_sigma(wanted), train_size=1600, validation_size=400)

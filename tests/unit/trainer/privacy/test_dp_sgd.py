@@ -1,4 +1,4 @@
-"""No single row shows in a trained model: what an attacker sees who knows all rows but one."""
+"""DP-SGD: an empirical audit with a canary sample, per-sample clipping, and secure randomness."""
 
 import math
 from pathlib import Path
@@ -20,18 +20,18 @@ from tests.unit.trainer.privacy.points import TRAINING, Points, account, points,
 
 TRIALS = 400
 NOISE_OF_EPSILON_1 = 3.73
-"""For one step with all rows and delta 1e-5."""
+"""The noise multiplier for one full-batch step with delta 1e-5."""
 
 
 def moved_to_canary(features: Tensor, noise: float) -> list[float]:
-    """Return in each trial how far a step moves the weights that only the canary's feature reaches."""
+    """Return, for each trial, how far one step moves the weights of the feature that only the canary has."""
     torch.set_num_threads(1)  # as a trainer does
     layer = nn.Linear(4, 2)
     nn.init.zeros_(layer.weight)
     task = Points(features, layer)
     network = Network(task, 0)
     base = network.to_bytes()
-    paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), chance=SecureRandom())
+    paid: Any = SimpleNamespace(plan=PrivacyPlan(1e-5, 1.0, len(features), 10, 1, 1, 1.0, noise), rng=SecureRandom())
     fitting = DpSgdLoop(task, network, TRAINING, 1, paid)
     found = []
     for _ in range(TRIALS):
@@ -43,9 +43,9 @@ def moved_to_canary(features: Tensor, noise: float) -> list[float]:
 
 
 def proven_epsilon(without: list[float], with_it: list[float], delta: float = 1e-5) -> float:
-    """Return the least epsilon that explains how well the trials can be told apart, with a confidence of 99.9 %.
+    """Return a lower bound on epsilon, at 99.9% confidence, from how well the two sets of trials can be distinguished.
 
-    The threshold is chosen by the first half of the trials, and judged by the second (Jagielski et al. 2020).
+    The threshold is selected on the first half of the trials and evaluated on the second (Jagielski et al. 2020).
     """
     half = TRIALS // 2
     candidates = np.linspace(min(without), max(with_it), 50)
@@ -62,20 +62,20 @@ def proven_epsilon(without: list[float], with_it: list[float], delta: float = 1e
 def audit(noise: float) -> float:
     others = points(rows=9)
     others[:, -1] = 0
-    canary = torch.tensor([[1.0, 0.0, 0.0, 1000.0]])  # no row could show more
+    canary = torch.tensor([[1.0, 0.0, 0.0, 1000.0]])  # the worst case: its gradient is clipped to the full norm
     return proven_epsilon(moved_to_canary(others, noise), moved_to_canary(torch.cat([others, canary]), noise))
 
 
-def test_a_canary_stays_below_the_epsilon_that_is_claimed() -> None:
+def test_canary_audit_stays_below_claimed_epsilon() -> None:
     assert audit(NOISE_OF_EPSILON_1) <= 1.0
 
 
-def test_the_audit_would_notice_missing_noise() -> None:
+def test_canary_audit_detects_missing_noise() -> None:
     assert audit(noise=0.0) > 3.0
 
 
 class Squares(nn.Module):
-    """Uses a layer twice and others not at all, so that only single rows give the right lengths."""
+    """Uses one layer twice and another not at all, so ghost clipping would compute wrong norms."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -87,14 +87,14 @@ class Squares(nn.Module):
 
 
 class Mixing(nn.Linear):
-    """Each row's answer depends on the others of its batch."""
+    """Each sample's output depends on the rest of its batch."""
 
     def forward(self, rows: Tensor) -> Tensor:
         return super().forward(rows - rows.mean(0))
 
 
 class Sequences(nn.Module):
-    """What no library can compute for all rows at once."""
+    """A recurrent network, whose per-sample gradients can't be vectorized."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -106,7 +106,7 @@ class Sequences(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("module", "is_quick"),
+    ("module", "ghost_clipping"),
     [
         (nn.Sequential(nn.Linear(4, 8), nn.ReLU(inplace=True), nn.Linear(8, 2)), True),
         (Squares(), False),
@@ -114,12 +114,12 @@ class Sequences(nn.Module):
         (Sequences(), False),
     ],
 )
-def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> None:
+def test_clipper_matches_naive_per_sample_clipping(module: nn.Module, ghost_clipping: bool) -> None:
     features = points(12) * torch.logspace(-2, 3, 12).unsqueeze(1)
     task = Points(features, module)
     shortened = PerSampleClipper(task, Network(task, 0))
     total, losses = shortened.clip_and_sum(features, task.training.targets)  # type: ignore[attr-defined]
-    assert shortened._use_ghost_clipping is is_quick
+    assert shortened._use_ghost_clipping is ghost_clipping
     wanted = [torch.zeros_like(parameter) for parameter in module.parameters()]
     for row, target in zip(features, task.training.targets, strict=True):  # type: ignore[attr-defined]
         loss = nn.functional.cross_entropy(module(row.unsqueeze(0)), target.unsqueeze(0))
@@ -133,7 +133,7 @@ def test_each_row_is_shortened_by_itself(module: nn.Module, is_quick: bool) -> N
     assert losses.shape == (12,)
 
 
-def test_a_row_without_a_finite_gradient_counts_for_nothing() -> None:
+def test_sample_with_non_finite_gradient_is_ignored() -> None:
     features = points(5)
     whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).clip_and_sum(
         *next(task.training.batches([torch.arange(4)]))
@@ -144,7 +144,7 @@ def test_a_row_without_a_finite_gradient_counts_for_nothing() -> None:
         torch.testing.assert_close(one, other)
 
 
-def test_chance_takes_each_row_as_often_as_it_should() -> None:
+def test_secure_random_has_expected_distributions() -> None:
     chance = SecureRandom()
     taken = [chance.poisson_sample(1000, 0.02) for _ in range(1000)]
     assert all((np.diff(places) > 0).all() for places in taken)
@@ -163,10 +163,10 @@ class OwnLoop(Points):
         """As ``Task.fit``."""
 
 
-def test_what_can_not_be_trained_with_a_budget_is_said(tmp_path: Path) -> None:
+def test_dp_rejects_unbounded_rounds_custom_loop_and_batchnorm(tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match=r"rounds\.last: is missing"):
         account(tmp_path, last=None)
-    with pytest.raises(OperatorError, match="has a training loop of its own"):
+    with pytest.raises(OperatorError, match="custom training loop"):
         account(tmp_path, OwnLoop(points()))
-    with pytest.raises(OperatorError, match=r"BatchNorm \(1\), which mixes rows"):
+    with pytest.raises(OperatorError, match=r"BatchNorm \(1\)"):
         trainer(tmp_path, Points(points(), nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))))

@@ -1,4 +1,4 @@
-"""The ledger never says less than what has left the trainer, and a site's limit holds."""
+"""The privacy ledger records spending before any release, and enforces the site's limit."""
 
 import threading
 from pathlib import Path
@@ -28,12 +28,12 @@ def train(
 
 
 def written(folder: Path) -> dict[str, LedgerEntry]:
-    """Return the entries by their studies' names."""
+    """Return the ledger's entries by study name."""
     entries = msgspec.json.decode((folder / "points.json").read_bytes(), type=dict[str, LedgerEntry])
     return {entry.study: entry for entry in entries.values()}
 
 
-def test_what_leaves_the_trainer_is_written_before_and_counted_once(tmp_path: Path) -> None:
+def test_release_is_recorded_first_and_charged_once(tmp_path: Path) -> None:
     here = trainer(tmp_path)
     assert written(tmp_path)["points"].spent.rounds == 0
     first, states = train(here)
@@ -41,20 +41,20 @@ def test_what_leaves_the_trainer_is_written_before_and_counted_once(tmp_path: Pa
     assert (entry.spent.rounds, entry.handed_in) == (1, compute_digest(first.weights))
     assert 0 < here.epsilon == compute_epsilon((entry.spent,)) < 8
 
-    # After a restart the same update is asked for again: its last state brings the same bytes, and costs nothing.
+    # After a restart, the same update is requested again: the last checkpoint gives the same bytes at no cost.
     again = trainer(tmp_path)
     repeated, _ = train(again, resume=states[-1])
     assert repeated == first
     assert written(tmp_path)["points"] == entry
 
-    # From an earlier state on, nothing is as it was: what follows has fresh noise, so it is paid for.
+    # Resuming from an earlier checkpoint draws fresh noise, so the result is a new release and is charged.
     other, _ = train(again, resume=states[3])
     assert other.weights != first.weights
-    assert other.counts == first.counts, "the same question has the same answer"
+    assert other.counts == first.counts, "a repeated query returns the cached result"
     assert written(tmp_path)["points"].spent.rounds == 2
 
 
-def test_a_study_trains_as_many_rounds_as_it_has_noise_for(tmp_path: Path) -> None:
+def test_training_beyond_planned_rounds_raises_privacy_error(tmp_path: Path) -> None:
     here = trainer(tmp_path, last=2)
     for _ in range(2):
         train(here)
@@ -64,7 +64,7 @@ def test_a_study_trains_as_many_rounds_as_it_has_noise_for(tmp_path: Path) -> No
     assert here.epsilon == spent <= 8
 
 
-def test_the_limit_of_a_site_is_for_all_studies_together(tmp_path: Path) -> None:
+def test_site_limit_applies_to_all_studies_together(tmp_path: Path) -> None:
     whole = trainer(tmp_path, last=1)
     train(whole)
     assert whole.epsilon > 7, "alone, it may spend 8"
@@ -78,7 +78,7 @@ def test_the_limit_of_a_site_is_for_all_studies_together(tmp_path: Path) -> None
     assert written(tmp_path)["second"].spent.rounds == 1
 
 
-def test_a_study_that_begins_beyond_the_limit_learns_not_even_the_number_of_rows(tmp_path: Path) -> None:
+def test_study_exceeding_limit_is_rejected_before_releasing_sample_count(tmp_path: Path) -> None:
     train(trainer(tmp_path, last=1))
     before = (tmp_path / "points.json").read_bytes()
     with pytest.raises(PrivacyError, match="is spent"):
@@ -86,7 +86,7 @@ def test_a_study_that_begins_beyond_the_limit_learns_not_even_the_number_of_rows
     assert (tmp_path / "points.json").read_bytes() == before
 
 
-def test_a_damaged_ledger_is_no_empty_one(tmp_path: Path) -> None:
+def test_corrupt_ledger_is_error_rather_than_empty(tmp_path: Path) -> None:
     account(tmp_path)
     file = tmp_path / "points.json"
     file.write_bytes(file.read_bytes()[:-3])
@@ -94,7 +94,7 @@ def test_a_damaged_ledger_is_no_empty_one(tmp_path: Path) -> None:
         account(tmp_path)
 
 
-def test_nothing_leaves_if_the_ledger_can_not_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_is_not_released_if_ledger_write_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     here = trainer(tmp_path)
 
     def full(*_: object) -> None:
@@ -105,8 +105,8 @@ def test_nothing_leaves_if_the_ledger_can_not_be_written(tmp_path: Path, monkeyp
         train(here)
 
 
-def test_version_0_1_can_read_it(tmp_path: Path) -> None:
-    """It refuses other fields. A site that goes back to it must not forget what its rows have told."""
+def test_ledger_format_is_readable_by_version_0_1(tmp_path: Path) -> None:
+    """Version 0.1 rejects unknown fields, and a site that downgrades must not lose its record of spent privacy."""
     train(trainer(tmp_path))
     (entry,) = msgspec.json.decode((tmp_path / "points.json").read_bytes()).values()
     assert entry.keys() <= {"study", "spent", "handed_in", "answers"}
@@ -114,11 +114,11 @@ def test_version_0_1_can_read_it(tmp_path: Path) -> None:
 
 
 def told(entry: LedgerEntry) -> dict[str, bytes]:
-    """Return the answers that version 0.1 would know."""
+    """Return the cached results that version 0.1 would have written."""
     return {question: answer for question, answer in entry.answers.items() if question != _STABLE_SPENT_KEY}
 
 
-def test_what_an_earlier_version_has_spent_counts_for_more_and_what_is_new_exactly(tmp_path: Path) -> None:
+def test_legacy_spending_is_counted_conservatively_and_new_spending_exactly(tmp_path: Path) -> None:
     here = trainer(tmp_path, last=3)
     train(here)
     exact, file = here.epsilon, tmp_path / "points.json"
@@ -129,7 +129,7 @@ def test_what_an_earlier_version_has_spent_counts_for_more_and_what_is_new_exact
 
     again = trainer(tmp_path, last=3)
     assert again.epsilon > exact
-    assert file.read_bytes() == stored, "only to look at it changes nothing"
+    assert file.read_bytes() == stored, "reading does not change the file"
     corrected = again.epsilon
     train(again, round_=2)
     entry = written(tmp_path)["points"]

@@ -1,4 +1,4 @@
-"""What a site with a budget tells beside its weights: little, with noise, and still of use."""
+"""Differentially private evaluation and column statistics: bounded sensitivity and usable accuracy."""
 
 from pathlib import Path
 
@@ -22,39 +22,39 @@ from tests.unit.trainer.privacy.points import Points, points, study, trainer
 
 @pytest.fixture(autouse=True)
 def _seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the system's noise, a statement about it fails now and then by chance."""
+    """Seed the noise; with the system's randomness, the statistical assertions would be flaky."""
     monkeypatch.setattr(SecureRandom.__init__, "__defaults__", (np.random.default_rng(0).bytes,))
 
 
 def plan(rows: int, whole: float = 1.4) -> PrivacyPlan:
-    """Return a plan; a ``whole`` of 1.4 is epsilon 3."""
+    """Return a plan; a ``sigma`` of 1.4 corresponds to epsilon 3."""
     return PrivacyPlan(1e-5, whole, rows, rows, 10, 10, 0.1, 1.0)
 
 
-def test_quality_is_told_with_noise_and_without_classes(tmp_path: Path) -> None:
+def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) -> None:
     here = trainer(tmp_path, Points(points(5000)))
     model = here.initial_model()
     exact, told = here.evaluate(model), here.evaluate_shared(model)
     assert (here.classes, here.metrics, told.classes) == (0, (), 0)
-    assert told == Counts.parse(told.encode(), 0), "a node takes it"
-    assert told == here.evaluate_shared(model), "the same question has the same answer"
+    assert told == Counts.parse(told.encode(), 0), "a node accepts it"
+    assert told == here.evaluate_shared(model), "a repeated query returns the cached result"
     noisy = told.metrics()
     assert noisy is not None
     assert noisy.accuracy == pytest.approx(exact.accuracy, abs=0.03)
     assert noisy.loss == pytest.approx(exact.loss, abs=0.15)
     assert (noisy.accuracy, noisy.loss) != (exact.accuracy, exact.loss)
-    assert here.samples != 5000 or told.cases != 5000, "one of them may be right by chance"
+    assert here.samples != 5000 or told.cases != 5000, "one of them may be exact by chance"
     assert abs(here.samples - 5000) < 40
 
 
-def test_a_site_with_few_rows_tells_nothing_of_them(tmp_path: Path) -> None:
+def test_site_with_few_samples_shares_no_evaluation(tmp_path: Path) -> None:
     here = trainer(tmp_path, Points(points(50)), epsilon=1.0)
     assert here.evaluate_shared(here.initial_model()) == Counts.none(0)
     assert not can_report_evaluation(plan(100))
     assert can_report_evaluation(plan(3000))
 
 
-def test_a_strange_row_changes_the_counts_by_one_at_most(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outlier_has_bounded_effect_on_evaluation_statistics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
     usual, strange = points(400), points(400)
     strange[7] = torch.tensor([1e30, 1e30, 1e30, torch.nan])
@@ -63,29 +63,29 @@ def test_a_strange_row_changes_the_counts_by_one_at_most(tmp_path: Path, monkeyp
         here = trainer(tmp_path / name, Points(features))
         told.append(here.evaluate_shared(here.initial_model()))
     assert abs(told[0].right - told[1].right) <= 1
-    assert abs(told[0].loss - told[1].loss) <= 10_000_001, "millionths: from -5 to 5"
+    assert abs(told[0].loss - told[1].loss) <= 10_000_001, "in millionths; the loss is clipped to [-5, 5]"
 
 
-@pytest.mark.parametrize(("middle", "spread"), [(0.0, 1.0), (2005.0, 8.0), (-3e6, 1e5), (0.02, 0.001)])
-def test_the_columns_of_a_table(middle: float, spread: float) -> None:
+@pytest.mark.parametrize(("mean", "std"), [(0.0, 1.0), (2005.0, 8.0), (-3e6, 1e5), (0.02, 0.001)])
+def test_private_column_statistics_are_accurate_at_any_scale(mean: float, std: float) -> None:
     random = np.random.default_rng(3)
-    table = random.normal(middle, spread, (20_000, 3)).astype(np.float32)
+    table = random.normal(mean, std, (20_000, 3)).astype(np.float32)
     table[::4, 1] = np.nan
     table[5] = 3e38, -3e38, np.inf
     sums = private_column_sums(table, plan(20_000), SecureRandom())
     values, missing, means, spreads = sums.parsed(sums.encode()).pooled_statistics()
     assert values == pytest.approx([20_000, 15_000, 20_000], abs=600)
     assert values + missing == pytest.approx([20_000] * 3, abs=600)
-    assert means == pytest.approx([middle] * 3, abs=0.15 * spread)
-    assert spreads == pytest.approx([spread] * 3, rel=0.15)
+    assert means == pytest.approx([mean] * 3, abs=0.15 * std)
+    assert spreads == pytest.approx([std] * 3, rel=0.15)
 
 
-def test_a_column_of_few_values_is_told_as_empty() -> None:
+def test_column_with_too_few_values_is_reported_as_empty() -> None:
     sums = private_column_sums(np.full((20_000, 1), np.nan, np.float32), plan(20_000, whole=0.001), SecureRandom())
     assert sums.columns == ((0, 20_000, 0, 0),)
 
 
-def test_a_column_with_known_ends_is_told_more_exactly() -> None:
+def test_column_with_known_bounds_is_accurate_with_few_rows() -> None:
     random = np.random.default_rng(3)
     table = np.column_stack([random.normal(size=2000), random.normal(40_000, 10_000, 2000)]).astype(np.float32)
     sums = private_column_sums(table, plan(2000), SecureRandom(), (0.0, 100_000.0))
@@ -95,7 +95,7 @@ def test_a_column_with_known_ends_is_told_more_exactly() -> None:
     assert 5000 < spreads[1] < 20_000
 
 
-def test_a_value_beyond_the_ends_counts_as_one_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_value_outside_bounds_is_clipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
     usual, strange = np.full((2000, 1), 5, np.float32), np.full((2000, 1), 5, np.float32)
     usual[7], strange[7] = 10, 1e30
@@ -104,7 +104,7 @@ def test_a_value_beyond_the_ends_counts_as_one_of_them(monkeypatch: pytest.Monke
 
 
 class Lengths(Points):
-    """Tells how far on the right a point is."""
+    """Regresses a point's first coordinate."""
 
     classes = 0
 
@@ -116,7 +116,7 @@ class Lengths(Points):
         return (outputs[:, 0] - targets).square().mean()
 
 
-def test_noise_makes_no_accuracy_where_no_answer_is_right(tmp_path: Path) -> None:
+def test_noise_does_not_create_accuracy_for_regression(tmp_path: Path) -> None:
     here = trainer(tmp_path, Lengths())
     for model in (here.initial_model(), here.initial_model().replace(b"\x3e", b"\x3d")):
         metrics = here.evaluate_shared(model).metrics()
@@ -125,7 +125,7 @@ def test_noise_makes_no_accuracy_where_no_answer_is_right(tmp_path: Path) -> Non
         assert metrics.loss == pytest.approx(here.evaluate(model).loss, abs=0.3)
 
 
-def test_a_study_of_amounts_says_between_which_ends_they_lie(tmp_path: Path) -> None:
+def test_private_regression_requires_target_range(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("days,cost\n" + "1,2\n3,4\n" * 50)
     settings = [{"label": "cost", "numbers": ["days"], **more} for more in ({}, {"range": [0, 10]})]
     wanted = [replace(study(), task=TaskSettings("tabular", options=options)) for options in settings]

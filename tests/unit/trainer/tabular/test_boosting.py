@@ -1,4 +1,4 @@
-"""A site's own trees: they answer as the library that grew them does, without it, and damaged ones are refused."""
+"""Gradient-boosted local models: inference matches LightGBM without needing it, and corrupt models are rejected."""
 
 import sys
 import threading
@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.model_metadata import TensorLayout
 from appliance.trainer.samples import Samples
 from appliance.trainer.tabular.boosting import fit_trees, is_available
-from appliance.trainer.tabular.options import parse_options as options_of
+from appliance.trainer.tabular.options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import load_trees
 from tests.process.waiting import until
@@ -27,7 +27,7 @@ ODD = [np.nan, 0.0, -0.0, TINY, -TINY, 1e-35, -1e-35, 1e30, -1e30, np.inf, -np.i
 
 
 def rows(count: int, seed: int) -> NDArray[np.float32]:
-    """Return numbers of several sizes, some of them missing, and codes of few, some and many categories."""
+    """Return numeric columns of varied scale with missing values, and categorical ones of varied cardinality."""
     random = np.random.default_rng(seed)
     numbers = random.normal(size=(count, NUMBERS)) * [1, 1, 1e-3, 1e30, 1]
     numbers[:, 1] = numbers[:, 1].clip(0, None)  # many zeros
@@ -38,7 +38,7 @@ def rows(count: int, seed: int) -> NDArray[np.float32]:
 
 
 def task(classes: int = 2, count: int = 800, seed: int = 0, seen: int | None = None) -> TabularTask:
-    """Make a task whose labels need numbers, missing ones and categories; of the classes, only some are seen."""
+    """Create a task whose labels depend on values, missingness and categories. Only ``seen`` classes occur."""
 
     def samples(count: int, seed: int) -> Samples:
         found = rows(count, seed)
@@ -48,7 +48,7 @@ def task(classes: int = 2, count: int = 800, seed: int = 0, seen: int | None = N
         ends = np.quantile(score, np.linspace(0, 1, (seen or classes) + 1)[1:-1])
         return Samples(torch.from_numpy(found), torch.from_numpy(np.digitize(score, ends)))
 
-    options = options_of(
+    options = parse_options(
         {
             "label": "label",
             "classes": [f"class {number}" for number in range(classes)],
@@ -78,7 +78,7 @@ def content() -> bytes:
 
 @pytest.mark.parametrize("classes", [2, 5])
 @pytest.mark.parametrize("seed", range(2))
-def test_the_trees_answer_as_the_library_does(monkeypatch: pytest.MonkeyPatch, classes: int, seed: int) -> None:
+def test_tree_predictions_match_lightgbm(monkeypatch: pytest.MonkeyPatch, classes: int, seed: int) -> None:
     boosters: list[lightgbm.Booster] = []
     train = lightgbm.train
 
@@ -92,8 +92,8 @@ def test_the_trees_answer_as_the_library_does(monkeypatch: pytest.MonkeyPatch, c
 
     random = np.random.default_rng(seed)
     asked = rows(2000, seed + 5)
-    asked[:, NUMBERS:][random.random((2000, 3)) < 0.1] = 4097  # no site has seen it
-    # At each split's threshold, and the numbers next to it.
+    asked[:, NUMBERS:][random.random((2000, 3)) < 0.1] = 4097  # a category unseen in training
+    # Probe each split's threshold and the adjacent floats.
     nodes = boosters[0].dump_model()["tree_info"]
     ends = np.array([end for node in nodes for end in thresholds(node["tree_structure"])], np.float32)
     near = np.concatenate([ends, np.nextafter(ends, np.float32(np.inf)), np.nextafter(ends, np.float32(-np.inf)), ODD])
@@ -116,17 +116,17 @@ def thresholds(node: dict[str, Any]) -> list[float]:
     return own + thresholds(node["left_child"]) + thresholds(node["right_child"])
 
 
-def test_other_rows_than_it_has_learned_from(content: bytes) -> None:
-    with pytest.raises(ValueError, match="rows of 8 numbers, and not of 7"):
+def test_trees_reject_wrong_number_of_features(content: bytes) -> None:
+    with pytest.raises(ValueError, match="8 features, got 7"):
         load_trees(content)(torch.zeros(1, 7))
 
 
-def test_the_same_seed_gives_the_same_bytes() -> None:
+def test_tree_training_is_deterministic_for_seed() -> None:
     about = task(count=300)
     assert grown(about, 1) == grown(about, 1) != grown(about, 2)
 
 
-def test_a_program_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trees_are_exported_without_lightgbm(monkeypatch: pytest.MonkeyPatch) -> None:
     content = grown(task(5, count=150))
     monkeypatch.setitem(sys.modules, "lightgbm", None)
     module, found = load_trees(content), torch.from_numpy(rows(300, 7))
@@ -135,14 +135,14 @@ def test_a_program_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("classes", "count", "seen"), [(2, 10, 2), (2, 1, 1), (2, 300, 1), (5, 300, 1)])
-def test_too_little_to_learn_from(classes: int, count: int, seen: int) -> None:
-    """Then the answer is how often the site has each class; none is impossible."""
+def test_trees_predict_class_prior_with_too_little_data(classes: int, count: int, seen: int) -> None:
+    """The prior is smoothed, so no class has probability zero."""
     about = task(classes, count, seen=seen)
     often = np.bincount(about.training.targets, minlength=classes) + 0.5
     assert chances(grown(about), rows(5, 1)) == pytest.approx(np.tile(often / often.sum(), (5, 1)))
 
 
-def test_a_class_that_the_site_has_never_seen() -> None:
+def test_unseen_class_gets_small_positive_probability() -> None:
     about = task(4, 600, seen=3)
     content = grown(about)
     found = chances(content, about.held_out.features.numpy())
@@ -150,15 +150,15 @@ def test_a_class_that_the_site_has_never_seen() -> None:
     assert 1e-5 < found[:, 3].min() <= found[:, 3].max() < 0.01
 
 
-def test_it_ends_at_once_when_it_is_told_to() -> None:
+def test_fit_trees_returns_promptly_when_stopped() -> None:
     about, before = task(5, 100_000), threading.active_count()
     started = time.monotonic()
     assert fit_trees(about, seed=0, threads=1, should_stop=lambda: time.monotonic() > started + 0.1) is None
     assert time.monotonic() < started + 1
-    until(lambda: threading.active_count() <= before, "the library's own step ends, and no other begins", within_s=60)
+    until(lambda: threading.active_count() <= before, "LightGBM's thread ends after its current step", within_s=60)
 
 
-def test_a_site_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_lightgbm_error_names_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     assert is_available()
     monkeypatch.setitem(sys.modules, "lightgbm", None)
     with pytest.raises(OperatorError, match=r"pip install 'p2pfl-node\[trees\]'"):
@@ -168,7 +168,7 @@ def test_a_site_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("columns", 16),  # twice as many as a row has numbers
+        ("columns", 16),  # twice the number of features
         ("columns", -1),
         ("columns", 0.5),
         ("columns", np.nan),
@@ -179,7 +179,7 @@ def test_a_site_without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
         ("width", 3),
     ],
 )
-def test_trees_that_contradict_themselves(content: bytes, name: str, value: float) -> None:
+def test_tree_model_with_invalid_value_is_rejected(content: bytes, name: str, value: float) -> None:
     arrays = {each: array.copy() for each, array in parse(content, read_layout(content)).items()}
     arrays[name].flat[-1] = value
     with pytest.raises(RemoteError):
@@ -187,7 +187,7 @@ def test_trees_that_contradict_themselves(content: bytes, name: str, value: floa
 
 
 @pytest.mark.parametrize("name", ["base", "columns", "members", "sets", "thresholds", "values", "width"])
-def test_trees_that_lack_a_part_or_have_one_of_another_shape(content: bytes, name: str) -> None:
+def test_tree_model_with_missing_or_misshapen_tensor_is_rejected(content: bytes, name: str) -> None:
     whole = parse(content, read_layout(content))
     part = whole.pop(name)
     others = [np.concatenate([part, part])[None], np.array(np.nan, np.float32)]
@@ -197,7 +197,7 @@ def test_trees_that_lack_a_part_or_have_one_of_another_shape(content: bytes, nam
             load_trees(serialize(arrays, layout))
 
 
-def test_damaged_bytes_are_refused_or_answer(content: bytes) -> None:
+def test_corrupt_tree_model_is_rejected_or_still_predicts(content: bytes) -> None:
     random = np.random.default_rng(0)
     asked = torch.from_numpy(rows(10, 0))
     for _ in range(300):

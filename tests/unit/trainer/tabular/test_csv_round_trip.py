@@ -1,4 +1,4 @@
-"""Whatever a program writes as CSV is read as it was written, or refused for a reason that is true."""
+"""Property test: CSV in any dialect is read back as written, unless its numbers are ambiguous."""
 
 import csv
 import io
@@ -8,7 +8,7 @@ from typing import Literal
 
 import numpy as np
 from hypothesis import HealthCheck, example, given, settings
-from hypothesis import strategies as some
+from hypothesis import strategies as st
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.tabular.table import Table
@@ -16,13 +16,11 @@ from appliance.trainer.tabular.value_matching import normalize_value
 
 Quoting = Literal[0, 1, 2]
 DOUBTFUL = re.compile(r"line \d+: income has \S+: write \d+ if that is more than a thousand, else ")
-"""The only reason why a table of these may be refused: each mark in its numbers has three digits behind it."""
+"""The only acceptable error: every point or comma in the column is followed by exactly three digits."""
 
-NUMBERS = (
-    some.none() | some.floats(-1e6, 1e6, width=32) | some.integers(-(10**6), 10**6) | some.sampled_from([1.234, 0.5])
-)
-TEXTS = some.text(some.characters(exclude_categories=["Cs"], exclude_characters="\0\r"), max_size=12)
-ROWS = some.lists(some.tuples(NUMBERS, TEXTS, TEXTS), min_size=1, max_size=8)
+NUMBERS = st.none() | st.floats(-1e6, 1e6, width=32) | st.integers(-(10**6), 10**6) | st.sampled_from([1.234, 0.5])
+TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0\r"), max_size=12)
+ROWS = st.lists(st.tuples(NUMBERS, TEXTS, TEXTS), min_size=1, max_size=8)
 
 
 def write(
@@ -39,15 +37,15 @@ def write(
 @settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     rows=ROWS,
-    separator=some.sampled_from(",;\t|"),
-    quoting=some.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC]),
-    decimal=some.sampled_from(".,"),
-    missing=some.sampled_from(["", "NA", "NaN", "null", "-", r"\N"]),
-    end=some.sampled_from(["\n", "\r\n"]),
-    encoding=some.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+    separator=st.sampled_from(",;\t|"),
+    quoting=st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC]),
+    decimal=st.sampled_from(".,"),
+    missing=st.sampled_from(["", "NA", "NaN", "null", "-", r"\N"]),
+    end=st.sampled_from(["\n", "\r\n"]),
+    encoding=st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
 )
 @example([(1.5, "a\nb", 'c"'), (None, ' "x', "sep=;")], ",", csv.QUOTE_MINIMAL, ",", "", "\n", "utf-8")
-def test_what_was_written_is_read(
+def test_csv_in_any_dialect_round_trips(
     tmp_path: Path,
     rows: list[tuple[float | None, str, str]],
     separator: str,

@@ -1,4 +1,4 @@
-"""Each row decides for itself whether it is held out: the privacy budget counts on that."""
+"""The validation split assigns each row independently of the others, which the privacy accounting relies on."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ ROWS = 1000
 
 
 def table(rows: int = ROWS, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
-    """Return rows as a study sees them, some of them equal, and their labels."""
+    """Return encoded features, with duplicate rows, and their labels."""
     random = np.random.default_rng(seed)
     features = random.normal(size=(rows, 3)).astype(np.float32)
     features[random.random((rows, 3)) < 0.1] = np.nan
@@ -17,7 +17,7 @@ def table(rows: int = ROWS, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     return features, random.integers(0, 2, rows).astype(np.uint8)
 
 
-def test_one_row_more_or_less_moves_no_other() -> None:
+def test_removing_one_row_does_not_reassign_others() -> None:
     features, labels = table()
     whole = validation_mask(features, labels, 0.2, 0)
     for place in (0, 17, ROWS - 1):
@@ -29,7 +29,7 @@ def test_one_row_more_or_less_moves_no_other() -> None:
 
 
 def _held(features: np.ndarray, labels: np.ndarray, chosen: np.ndarray) -> set[tuple[bytes, int, int]]:
-    """Return the rows that are held out; equal ones with a number."""
+    """Return the set of validation rows; duplicates are numbered."""
     found = set[tuple[bytes, int, int]]()
     for row, label in zip(features[chosen], labels[chosen], strict=True):
         number = 0
@@ -39,7 +39,7 @@ def _held(features: np.ndarray, labels: np.ndarray, chosen: np.ndarray) -> set[t
     return found
 
 
-def test_the_order_of_the_rows_does_not_matter() -> None:
+def test_split_is_independent_of_row_order() -> None:
     features, labels = table()
     order = np.random.default_rng(1).permutation(ROWS)
     assert _held(features, labels, validation_mask(features, labels, 0.2, 0)) == _held(
@@ -47,22 +47,22 @@ def test_the_order_of_the_rows_does_not_matter() -> None:
     )
 
 
-@pytest.mark.parametrize("share", [0.05, 0.2, 0.9])
-def test_about_the_share_is_held_out_of_each_class_and_of_equal_rows(share: float) -> None:
+@pytest.mark.parametrize("fraction", [0.05, 0.2, 0.9])
+def test_validation_fraction_holds_per_class_and_for_duplicate_rows(fraction: float) -> None:
     features, labels = table(20_000)
-    chosen = validation_mask(features, labels, share, 0)
+    chosen = validation_mask(features, labels, fraction, 0)
     for part in (labels == 0, labels == 1, features[:, 0] == 1):
-        assert chosen[part].mean() == pytest.approx(share, abs=0.02)
-    assert (chosen != validation_mask(features, labels, share, 1)).any(), "another seed, other rows"
+        assert chosen[part].mean() == pytest.approx(fraction, abs=0.02)
+    assert (chosen != validation_mask(features, labels, fraction, 1)).any(), "another seed gives another split"
 
 
-def test_two_rows_are_enough() -> None:
+def test_both_sets_are_non_empty_with_two_or_three_rows() -> None:
     for seed in range(50):
         for rows in (2, 3):
             features, labels = table(rows, seed)
             assert 0 < validation_mask(features, labels, 0.2, 0).sum() < rows
 
 
-def test_it_is_the_same_on_every_machine_and_with_every_numpy() -> None:
+def test_split_matches_golden_value() -> None:
     features = np.arange(20, dtype=np.float32).reshape(10, 2)
     assert np.flatnonzero(validation_mask(features, np.zeros(10, np.uint8), 0.3, 0)).tolist() == [1, 5, 9]

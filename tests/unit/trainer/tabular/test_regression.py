@@ -1,4 +1,4 @@
-"""The task ``tabular`` without classes: its label is an amount."""
+"""Regression with the task ``tabular``."""
 
 import csv
 import io
@@ -29,7 +29,7 @@ OPTIONS: dict[str, Any] = {"label": "cost", "numbers": ["age", "days"], "hidden"
 
 
 def write(path: Path, rows: int = 1000, offset: float = 0.0, seed: int = 0) -> Path:
-    """Write patients: a few of them cost more than all others together."""
+    """Write a table of patients with heavy-tailed costs."""
     random = np.random.default_rng(seed)
     age, days = random.uniform(20, 90, rows), random.poisson(5, rows)
     cost = offset + 10 * days + np.exp(age / 13 + random.normal(0, 0.8, rows))
@@ -56,8 +56,8 @@ def columns(path: Path, *names: str) -> list[np.ndarray]:
 
 
 @pytest.mark.parametrize("offset", [0.0, 1e7])
-def test_totals_stay_true_though_few_rows_cost_most(tmp_path: Path, offset: float) -> None:
-    new, said = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "said.csv"
+def test_predicted_total_and_intervals_are_accurate_for_skewed_target(tmp_path: Path, offset: float) -> None:
+    new, said = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "predictions.csv"
     trainer, model = trained(make(write(tmp_path / "t.csv", 6000, offset), {"held_out": new}))
     rows, figures = predict(OPTIONS, model, new, said)
     names = "cost", "cost_predicted", "cost_low", "cost_high"
@@ -83,7 +83,7 @@ def test_totals_stay_true_though_few_rows_cost_most(tmp_path: Path, offset: floa
     )
 
 
-def test_three_sites_reach_together_what_the_columns_tell(tmp_path: Path) -> None:
+def test_federated_regression_reaches_noise_floor(tmp_path: Path) -> None:
     random = np.random.default_rng(0)
     speed, memory = random.normal(60, 20, 3000), random.choice([4, 8, 16], 3000)
     price = 900 + 12 * speed + 60 * memory + random.normal(0, 100, 3000)
@@ -108,57 +108,55 @@ def test_three_sites_reach_together_what_the_columns_tell(tmp_path: Path) -> Non
     assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
 
 
-def test_an_exported_program_says_the_amount_and_its_range(tmp_path: Path) -> None:
+def test_exported_program_returns_prediction_and_interval(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 200))
     _, model = trained(task, epochs=1)
     program = torch.export.load(io.BytesIO(export_program(task, model, {}))).module()
     told, low, high = program(torch.tensor([[50.0, 5.0], [np.nan, 1.0]])).T
     assert ((low <= told) & (told <= high)).all()
-    assert told.mean() > 50, "euros, not spreads"
+    assert told.mean() > 50, "in the target's unit, not standardized"
 
 
-def test_the_ends_never_cross_the_mean() -> None:
+def test_prediction_interval_always_contains_mean() -> None:
     outputs = torch.tensor([[0.0, -1.0, 2.0, 100.0, 10.0], [3.0, 1.0, -1.0, 100.0, 10.0]])
     assert regression.to_predictions(outputs).tolist() == [[100, 90, 120], [130, 90, 130]]
 
 
-def test_numbers_as_people_in_europe_write_them(tmp_path: Path) -> None:
+def test_targets_with_decimal_commas_are_parsed(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("age;days;cost\n" + "61,5;2;1234,5\n40;1;\n33;7;-8,25\n" * 10, encoding="utf-8")
     task = make(path)
     assert {*task.training.targets.tolist(), *task.held_out.targets.tolist()} == {1234.5, -8.25}  # type: ignore[attr-defined]
-    assert len(task.training) + len(task.held_out) == 20, "rows without an amount teach nothing"
+    assert len(task.training) + len(task.held_out) == 20, "rows without a target are dropped"
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "message"),
     [
-        ("12 %", "line 3: cost is not a number: '12 %'. If these are no amounts, the study must name them: classes = "),
+        ("12 %", "line 3: cost is not a number: '12 %'. If the labels are classes"),
         ("2024-01-31", "line 3: cost is not a number: '2024-01-31'"),
         ("yes", "line 3: cost is not a number: 'yes'"),
-        ('"1,234.50"', "line 3: cost is not a number: '1,234.50'; write no mark between thousands"),
-        ("inf", "line 3: cost is inf, and amounts go to 1e+15; leave it empty if nobody knows the amount"),
-        ("9e30", "line 3: cost is 9e+30, and amounts go to 1e+15"),
+        ('"1,234.50"', "line 3: cost is not a number: '1,234.50'; remove the thousands separators"),
+        ("inf", "line 3: cost is inf, but targets are limited to 1e+15"),
+        ("9e30", "line 3: cost is 9e+30, but targets are limited to 1e+15"),
     ],
 )
-def test_what_is_no_amount(tmp_path: Path, value: str, said: str) -> None:
+def test_invalid_target_is_rejected_with_line_number(tmp_path: Path, value: str, message: str) -> None:
     path = tmp_path / "t.csv"
     path.write_text(f"age,days,cost\n1,2,3\n1,2,{value}\n")
     with pytest.raises(OperatorError) as problem:
         make(path)
-    assert str(problem.value).startswith(f"{path}: {said}")
+    assert str(problem.value).startswith(f"{path}: {message}")
 
 
-def test_whoever_forgets_the_classes_is_told(tmp_path: Path) -> None:
+def test_binary_target_without_classes_produces_warning(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("age,days,cost\n" + "1,2,0\n1,2,1\n" * 10)
     first, *_ = match_report(TaskSettings("tabular", "t", options=OPTIONS), Data("table", path))
-    assert first.startswith(
-        "WARNING: cost has no other amounts than 0, 1. If they are classes, the study must name them"
-    )
+    assert first.startswith("WARNING: cost has only the values 0, 1. If they are classes")
 
 
-def test_an_amount_beyond_the_range_counts_as_its_end(tmp_path: Path) -> None:
+def test_target_outside_range_is_clipped(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("age,days,cost\n" + "1,2,-5\n1,2,7\n1,2,inf\n" * 10)
     task = make(path, range=[0, 100])
@@ -166,18 +164,18 @@ def test_an_amount_beyond_the_range_counts_as_its_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"class_weights": [1, 2]}, "class_weights: has no effect without classes; remove it"),
         ({"classes": ["a", "b"], "range": [0, 1]}, "range: has no effect on classes; remove it"),
-        ({"range": [5, 5]}, "range: must be the least and the largest amount, such as [0, 100000]"),
-        ({"range": [0, 1e300]}, "range: must be the least and the largest amount, such as [0, 100000]"),
-        ({"range": 5}, "range: must be a list, and is a whole number"),
+        ({"range": [5, 5]}, "range: must be the minimum and maximum"),
+        ({"range": [0, 1e300]}, "range: must be the minimum and maximum"),
+        ({"range": 5}, "range: must be a list"),
         ({"range": [5]}, "range: "),
         ({"classes": []}, "classes: has 0 entries; at least 2 are needed"),
     ],
 )
-def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
+def test_invalid_regression_options_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(OperatorError) as problem:
         parse_options(OPTIONS | options)
-    assert str(problem.value).startswith(f"task.options.{said}")
+    assert str(problem.value).startswith(f"task.options.{message}")

@@ -1,4 +1,4 @@
-"""Tables as people and spreadsheets save them are read right, or one sentence says what is wrong and where."""
+"""Reading real-world CSV and Parquet files, with one-line errors that locate each problem."""
 
 import csv
 import datetime
@@ -31,7 +31,7 @@ def write(folder: Path, content: str | bytes, encoding: str = "utf-8") -> Path:
 
 
 def texts(table: Table, name: str) -> list[str]:
-    """Return the column as the study compares it; empty is missing."""
+    """Return a column's normalized values, with an empty string for a missing one."""
     values, places = table.categorical_column(name)
     return ["" if is_missing(values[place]) else values[place] for place in places]
 
@@ -39,28 +39,28 @@ def texts(table: Table, name: str) -> list[str]:
 def refusal(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
     with pytest.raises(OperatorError) as problem:
         [*map(Table(path, numbers, texts).categorical_column, texts)]
-    said = str(problem.value)
-    assert said.startswith(str(path))
-    assert "\n" not in said
-    return said.removeprefix(str(path)).lstrip(": ")
+    message = str(problem.value)
+    assert message.startswith(str(path))
+    assert "\n" not in message
+    return message.removeprefix(str(path)).lstrip(": ")
 
 
 @pytest.mark.parametrize(
     ("content", "encoding"),
     [
         pytest.param(PLAIN, "utf-8", id="plain"),
-        pytest.param(PLAIN, "utf-8-sig", id="a mark of Excel before the first byte"),
-        pytest.param(PLAIN, "utf-16", id="Unicode text of Excel"),
-        pytest.param(PLAIN, "cp1252", id="Windows"),
-        pytest.param(PLAIN.replace("\n", "\r\n"), "utf-8", id="lines of Windows"),
+        pytest.param(PLAIN, "utf-8-sig", id="byte order mark"),
+        pytest.param(PLAIN, "utf-16", id="UTF-16"),
+        pytest.param(PLAIN, "cp1252", id="Windows-1252"),
+        pytest.param(PLAIN.replace("\n", "\r\n"), "utf-8", id="CRLF"),
         pytest.param(PLAIN.replace(",", ";"), "utf-8", id="semicolons"),
         pytest.param(PLAIN.replace(",", ";").replace(".", ","), "cp1252", id="decimal commas"),
         pytest.param(PLAIN.replace(",", "\t").replace(".", ","), "utf-8", id="tabs and decimal commas"),
-        pytest.param("sep=|\n" + PLAIN.replace(",", "|"), "utf-8", id="a line that names the separator"),
+        pytest.param("sep=|\n" + PLAIN.replace(",", "|"), "utf-8", id="sep= line"),
         pytest.param("\n" + PLAIN.replace("\n", "\n\n"), "utf-8", id="empty lines"),
         pytest.param(PLAIN.replace("\n", "\n   \n"), "utf-8", id="lines of spaces"),
-        pytest.param(PLAIN.replace("\n", "\r"), "utf-8", id="lines of an old Mac"),
-        pytest.param(PLAIN.replace("41.5", "４１.5").replace("-38", "\N{MINUS SIGN}38"), "utf-8", id="typed digits"),
+        pytest.param(PLAIN.replace("\n", "\r"), "utf-8", id="CR"),
+        pytest.param(PLAIN.replace("41.5", "４１.5").replace("-38", "\N{MINUS SIGN}38"), "utf-8", id="Unicode digits"),
         pytest.param(PLAIN.replace("41.5", "41.5\N{NO-BREAK SPACE}"), "utf-8", id="no-break spaces"),
         pytest.param(
             PLAIN.replace("41.5", '"41,5"').replace("12.25", '"12,25"').replace("1200.5,3.5", '"1200,5","3,5"'),
@@ -68,36 +68,36 @@ def refusal(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
             id="decimal commas in quotes",
         ),
         pytest.param('"' + PLAIN.replace(",", '"\t"').replace("\n", '"\n"')[:-1], "utf-8", id="tabs and quotes"),
-        pytest.param(PLAIN.replace("income,debt", '"Income ", DEBT'), "utf-8", id="names written in another way"),
+        pytest.param(PLAIN.replace("income,debt", '"Income ", DEBT'), "utf-8", id="case and spaces in header"),
         pytest.param(PLAIN.replace("clerk", '"clerk"').replace("41.5", '" 41.5"'), "utf-8", id="quotes and spaces"),
         *(pytest.param(PLAIN.replace(",,", f",{mark},"), "utf-8", id=mark) for mark in ("NA", "n/a", "null", "-", "?")),
         pytest.param(PLAIN.replace("paid\n", "paid,\n").replace("yes\n", "yes,\n").replace("no\n", "no,\n"), "utf-8"),
-        pytest.param(PLAIN.replace("paid", '"paid; if, at all\nin time"'), "utf-8", id="separators in the first line"),
+        pytest.param(PLAIN.replace("paid", '"paid; if, at all\nin time"'), "utf-8", id="separators in header"),
     ],
 )
-def test_the_same_table_in_many_forms(tmp_path: Path, content: str, encoding: str) -> None:
+def test_csv_dialects_and_encodings_give_same_table(tmp_path: Path, content: str, encoding: str) -> None:
     table = Table(write(tmp_path, content, encoding), ["income", "debt"], ["job"])
     assert np.array_equal(table.numeric_column("debt"), np.array(DEBT, np.float32), equal_nan=True)
     assert np.array_equal(table.numeric_column("income"), np.array(INCOME, np.float32))
     assert texts(table, "job") == JOBS
 
 
-def test_values_that_mean_the_same_are_the_same(tmp_path: Path) -> None:
+def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
     path = write(tmp_path, "a,b\n Yes ,2\nyes,2.0\nYES,2.00\n,02\nM\u0075\u0308ller,2.5\nMüller,1_0\n")
     table = Table(path)
     assert texts(table, "a") == ["yes", "yes", "yes", "", "müller", "müller"]
-    assert texts(table, "b") == ["2", "2", "2", "02", "2.5", "1_0"], "what may be a code stays as it is"
+    assert texts(table, "b") == ["2", "2", "2", "02", "2.5", "1_0"], "possible codes are left unchanged"
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("", "is empty"),
         ("income,job\n", "has no rows"),
         ("earned,job\n1,a\n", "has no column income; it has earned, job"),
-        ("earned,Income,INCOME\n1,2,3\n", "has 2 columns income"),
-        ("income,job,income\n1,a,2\n", "has 2 columns income"),
-        ("income,job\n1,a\n\n2,b,c\n", "line 4 has 3 values, and the first line names 2 columns"),
+        ("earned,Income,INCOME\n1,2,3\n", "has 2 columns named income"),
+        ("income,job,income\n1,a,2\n", "has 2 columns named income"),
+        ("income,job\n1,a\n\n2,b,c\n", "line 4 has 3 values, but the header has 2"),
         ('income,job\n1,"a\nb"\ntwo,b\n', "line 4: income is not a number: 'two'"),
         ('income,job\n"1,234.50",a\n', "line 2: income is not a number: '1,234.50'"),
         ("income;job\n1,5;a\n1.234,5;b\n", "line 3: income is not a number: '1.234,5'"),
@@ -120,22 +120,22 @@ def test_values_that_mean_the_same_are_the_same(tmp_path: Path) -> None:
             "income,job\n1,a\n".encode("utf-16-le"),
             "line 1 has NUL bytes, so the file is not text; save the file as CSV UTF-8",
         ),
-        ('income\tjob\n1\t"a\n2\tb\n3\t"a\n', "line 2: a quote opens before 'a', and does not close at the end of"),
-        ('income\tjob\tpaid\n1\t"a\tno\n2\tb"\tyes\n', "line 2: a quote opens before 'a\\tno', and does not close"),
+        ('income\tjob\n1\t"a\n2\tb\n3\t"a\n', "line 2: the quote before 'a' is not closed"),
+        ('income\tjob\tpaid\n1\t"a\tno\n2\tb"\tyes\n', "line 2: the quote before 'a\\tno' is not closed"),
         ('income,job\n1, "a, b"\n', "line 2 has a space before a quote; remove such spaces"),
-        ("income;job\n1,5;a\n2;b;c\n", "line 3 has 3 values, and the first line names 2 columns"),
+        ("income;job\n1,5;a\n2;b;c\n", "line 3 has 3 values, but the header has 2"),
         ("income\tjob\n38,000\t1200.25\n", "line 2: income has 38,000: write 38000 if that is more than a thousand"),
         ("income;job\n12,5;a\n3.7;b\n", "line 3: income is not a number: '3.7'; the column has decimal points and"),
-        ("Loans of May\n\nincome,job\n1,a\n", "line 3 has the names of the columns; remove what is above it"),
-        (b"PK\x03\x04rest", "is a spreadsheet or packed; save it as CSV UTF-8"),
+        ("Loans of May\n\nincome,job\n1,a\n", "the header is on line 3"),
+        (b"PK\x03\x04rest", "is a spreadsheet"),
     ],
 )
-def test_one_sentence_says_what_is_wrong_and_where(tmp_path: Path, content: str | bytes, said: str) -> None:
-    assert refusal(write(tmp_path, content), "income", texts=("job",)).startswith(said)
+def test_malformed_csv_error_names_problem_and_line(tmp_path: Path, content: str | bytes, message: str) -> None:
+    assert refusal(write(tmp_path, content), "income", texts=("job",)).startswith(message)
 
 
-def test_a_file_of_western_windows_is_read_where_it_can_be_nothing_else(tmp_path: Path) -> None:
-    """A French name in a column that no study uses does no harm, and a town that the study lists is that one."""
+def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
+    """Accented text is accepted in a column that the study does not use, or if it matches a listed category."""
     table = Table(write(tmp_path, "income,town,name\n1,Genève,Hélène\n2,Paris,Zoë\n", "cp1252"), ["income"], ["town"])
     values, _ = table.categorical_column("town", ["Genève", "Paris"])
     assert values == ["genève", "paris"]
@@ -145,17 +145,17 @@ def test_a_file_of_western_windows_is_read_where_it_can_be_nothing_else(tmp_path
         Table(tmp_path / "t.csv")
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_unreadable_path_error_names_cause(tmp_path: Path) -> None:
     assert refusal(tmp_path / "no.csv") == "can't be read (No such file or directory)"
     assert refusal(tmp_path) == "can't be read (Is a directory)"
 
 
-def test_a_point_is_a_decimal_point_if_it_can_be_nothing_else(tmp_path: Path) -> None:
+def test_unambiguous_point_is_read_as_decimal_point(tmp_path: Path) -> None:
     table = Table(write(tmp_path, "a;b\n1.234;0.5\n"), ["a", "b"])
     assert table.numeric_column("a")[0] == np.float32(1.234)
 
 
-def test_a_line_is_found_again(tmp_path: Path) -> None:
+def test_location_maps_row_to_line_number(tmp_path: Path) -> None:
     path = write(tmp_path, 'sep=,\na,b\n1,"x\ny"\n\n2,z\n')
     assert [Table(path).location(row) for row in (0, 1)] == [f"{path}: line 3", f"{path}: line 6"]
 
@@ -179,7 +179,7 @@ def parquet(tmp_path: Path) -> Path:
     return path
 
 
-def test_parquet_with_other_types(parquet: Path) -> None:
+def test_parquet_types_are_converted(parquet: Path) -> None:
     expected = {
         "whole": [1, np.nan, 3],
         "price": [1.5, 2.25, np.nan],
@@ -194,7 +194,7 @@ def test_parquet_with_other_types(parquet: Path) -> None:
     assert texts(Table(parquet, [], ["new"]), "new") == ["true", "false", ""]
 
 
-def test_parquet_that_does_not_fit(parquet: Path) -> None:
+def test_parquet_with_unusable_column_or_truncated_file_is_rejected(parquet: Path) -> None:
     assert refusal(parquet, "day") == "day is date32[day], and can't be read as numbers"
     assert refusal(parquet, texts=("list",)) == "list is list<element: int64>, and can't be read as text"
     assert refusal(parquet, "income").startswith("has no column income; it has whole, price")
@@ -202,10 +202,10 @@ def test_parquet_that_does_not_fit(parquet: Path) -> None:
     assert refusal(parquet, "whole")
 
 
-# --- what a column is like --------------------------------------------------------------------------------------------
+# --- column summaries and edge cases ----------------------------------------------------------------------------------
 
 
-def test_a_summary_of_each_column(tmp_path: Path) -> None:
+def test_summary_describes_each_column(tmp_path: Path) -> None:
     path = write(tmp_path, "a;a;;c\n1,5;x;;2026-01-31\nNA;X ;;2026-01-31\n2,5;y;;\n2;;;n/a\n")
     table = Table(path)
     assert table.names == ["a", "a 2", "column 3", "c"]
@@ -217,25 +217,25 @@ def test_a_summary_of_each_column(tmp_path: Path) -> None:
     ]
 
 
-def test_a_quote_within_a_value_is_a_quote(tmp_path: Path) -> None:
+def test_quote_inside_value_is_preserved(tmp_path: Path) -> None:
     path = write(tmp_path, 'size,job\n5" pipe,smith\n"5"" pipe","clerk, ""chief\nof staff"""\n')
     table = Table(path)
     assert texts(table, "size") == ['5" pipe'] * 2
     assert texts(table, "job") == ["smith", 'clerk, "chief\nof staff"']
 
 
-def test_a_row_longer_than_a_block_is_read(tmp_path: Path) -> None:
+def test_row_longer_than_read_block_is_read(tmp_path: Path) -> None:
     note = "x" * 3_000_000
     assert texts(Table(write(tmp_path, f"a,b\n{note},1\n")), "a") == [note]
 
 
-def test_rows_without_any_value_are_left_out(tmp_path: Path) -> None:
+def test_empty_rows_are_skipped(tmp_path: Path) -> None:
     table = Table(write(tmp_path, "a,b\n,\n1,\n,,\n2,x\n,\n".replace(",,", ",")), ["a"])
     assert (table.num_rows, table.numeric_column("a").tolist()) == (2, [1, 2])
     assert [table.location(row)[-6:] for row in (0, 1)] == ["line 3", "line 5"]
 
 
-def test_the_time_does_not_grow_with_the_square_of_the_columns(tmp_path: Path) -> None:
+def test_reading_is_linear_in_number_of_columns(tmp_path: Path) -> None:
     names = [f"Column{number}" for number in range(20_000)]
     path = write(tmp_path, ",".join(names) + "\n" + ",".join("1" for _ in names) + "\n")
     calls = Counter[str]()
@@ -252,7 +252,7 @@ def test_the_time_does_not_grow_with_the_square_of_the_columns(tmp_path: Path) -
     assert max(calls.values()) < 10 * len(names)
 
 
-def test_parquet_with_columns_that_no_study_can_use(tmp_path: Path) -> None:
+def test_unsupported_parquet_columns_are_skipped_unless_requested(tmp_path: Path) -> None:
     path = tmp_path / "t.parquet"
     columns = {
         "list": pa.array([[1], [2]]),
@@ -267,12 +267,12 @@ def test_parquet_with_columns_that_no_study_can_use(tmp_path: Path) -> None:
     assert (table.names, table.unreadable) == (["a", "kind", "kind 6"], ["list", "town", "a.b"])
     assert np.array_equal(Table(path, ["a"], []).numeric_column("a"), np.array([np.nan, 1.5]), equal_nan=True)
     assert refusal(path, texts=("town",)) == "town is binary, and can't be read as text"
-    assert refusal(path, texts=("kind",)) == "has 2 columns kind"
+    assert refusal(path, texts=("kind",)) == "has 2 columns named kind"
     table.write(tmp_path / "out.csv", {})
     assert (tmp_path / "out.csv").read_text() == '"a","kind","kind 6"\n"NA","x","last"\n"1.5","y","one"\n'
 
 
-def test_a_text_is_no_formula_in_a_spreadsheet(tmp_path: Path) -> None:
+def test_write_escapes_spreadsheet_formulas(tmp_path: Path) -> None:
     path = tmp_path / "t.parquet"
     written = ["=1+1", "@SUM(A1)", "+1+cmd|' /C calc'!A0", "-2+A1", "-5", "+49 171 0", "no = yes"]
     pyarrow.parquet.write_table(pa.table({"=a": written}), path)
@@ -283,8 +283,8 @@ def test_a_text_is_no_formula_in_a_spreadsheet(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("end", "encoding"), [("", "utf-8"), ("  \n", "utf-8"), ("", "utf-16")])
-def test_no_thread_of_pyarrow_keeps_an_object_of_python(tmp_path: Path, end: str, encoding: str) -> None:
-    """Such a thread aborts a command that ends right after it has read a table."""
+def test_pyarrow_threads_are_disabled_when_reader_calls_python(tmp_path: Path, end: str, encoding: str) -> None:
+    """A PyArrow thread that holds a Python object aborts a command that exits right after reading a table."""
     path = tmp_path / "table.csv"
     path.write_text("a,b\n" + "1,x\n" * 100 + end, encoding=encoding)
     with mock.patch.object(pyarrow.csv, "read_csv", wraps=pyarrow.csv.read_csv) as read_csv:

@@ -1,4 +1,4 @@
-"""The task ``tabular``: from a site's file to a network that learns, with what all sites know of the columns."""
+"""Classification with the task ``tabular``: feature encoding, training, prediction and options."""
 
 from pathlib import Path
 from threading import Event
@@ -30,7 +30,7 @@ OPTIONS: dict[str, Any] = {
 
 
 def write(path: Path, rows: int = 400, seed: int = 0) -> Path:
-    """Write loans: who earns more than he owes repays, and every tenth income is unknown."""
+    """Write a table of loans: a loan is repaid if income exceeds debt, and every tenth income is missing."""
     random = np.random.default_rng(seed)
     lines = ["income,debt,job,town,repaid"]
     for number in range(rows):
@@ -46,7 +46,7 @@ def make(path: Path, data: dict[str, Any] | None = None, **options: object) -> T
     return tabular(Data("table", path, **(data or {})), OPTIONS | options, path.parent)
 
 
-def test_a_row_as_the_network_sees_it(tmp_path: Path) -> None:
+def test_encoder_standardizes_numbers_and_one_hot_encodes_categories(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("income,debt,job,town,repaid\n3,NA,Smith,Zug,no\n-1,5,farmer,,yes\n5,5,NONE,Bern,yes\n,5,,ZUG,no\n")
     options = parse_options(OPTIONS)
@@ -54,16 +54,16 @@ def test_a_row_as_the_network_sees_it(tmp_path: Path) -> None:
     encoder.pooled[2:] = torch.tensor([[1.0, 0.0, 0.0, 0.0], [2.0, 0.0, 0.0, 0.0]])
     seen = encoder(torch.from_numpy(feature_matrix(Table(path, options.numbers), options)))
     assert seen.shape == (4, encoder.width) == (4, 2 * 2 + 2 + 4 + 8)
-    assert seen[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "scaled; a missing one is in the middle"
-    assert seen[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while nobody knows the spread"
-    assert seen[:, 4:6].tolist() == [[0, 1], [0, 0], [0, 0], [1, 0]], "which number is missing"
-    assert seen[:, 6:10].tolist() == [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]], "listed ones, all others"
+    assert seen[:, 0].tolist() == [1.0, -1.0, 2.0, 0.0], "standardized; a missing value becomes the mean"
+    assert seen[:, 1].tolist() == [0.0, 5.0, 5.0, 5.0], "not scaled while the standard deviation is unknown"
+    assert seen[:, 4:6].tolist() == [[0, 1], [0, 0], [0, 0], [1, 0]], "missing-value indicators"
+    assert seen[:, 6:10].tolist() == [[0, 1, 0, 0], [0, 0, 0, 1], [0, 0, 1, 0], [0, 0, 0, 0]], "listed, then other"
     towns = seen[:, 10:]
     assert towns.sum(1).tolist() == [1, 0, 1, 1]
-    assert torch.equal(towns[0], towns[3]), "however it is written"
+    assert torch.equal(towns[0], towns[3]), "case-insensitive"
 
 
-def test_the_sums_of_columns_dont_tell_how_many_rows_there_are_either(tmp_path: Path) -> None:
+def test_column_sums_of_subset_hide_exact_row_count(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 1000))
     whole, part = (Trainer(Training(), task, share_subset=tells_part).column_sums() for tells_part in (False, True))
     assert {values + missing for values, missing, _, _ in whole.columns} == {len(task.training)}
@@ -72,13 +72,13 @@ def test_the_sums_of_columns_dont_tell_how_many_rows_there_are_either(tmp_path: 
     assert part.pooled_statistics()[2:] == pytest.approx(whole.pooled_statistics()[2:], rel=0.05)
 
 
-def test_a_site_learns_and_its_model_is_applied_to_a_new_file(tmp_path: Path) -> None:
+def test_trained_model_predicts_new_file(tmp_path: Path) -> None:
     trainer = Trainer(Training(epochs=8, learning_rate=0.01), make(write(tmp_path / "t.csv", 1000)))
     model = with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics())
     trained = trainer.train(model, round=1, stop=Event())
     assert trained is not None
     assert trainer.evaluate(trained.weights).accuracy > 0.85
-    new, said = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "said.csv"
+    new, said = write(tmp_path / "new.csv", 300, seed=1), tmp_path / "predictions.csv"
     counted = predict(OPTIONS, trained.weights, new, said)
     table = Table(said, ["repaid_no", "repaid_yes"])
     found, places = table.categorical_column("repaid_predicted")
@@ -92,7 +92,7 @@ def test_a_site_learns_and_its_model_is_applied_to_a_new_file(tmp_path: Path) ->
     assert [found[place] for place in places] == [["no", "yes"][one] for one in likely.argmax(1)]
 
 
-def test_rows_without_a_label_teach_nothing(tmp_path: Path) -> None:
+def test_rows_without_label_are_dropped(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", 100)
     text = path.read_text()
     path.write_text(text.replace(",no\n", ",\n"))
@@ -100,20 +100,20 @@ def test_rows_without_a_label_teach_nothing(tmp_path: Path) -> None:
     assert len(task.training) + len(task.held_out) == text.count(",Yes")
 
 
-def test_a_class_may_be_called_none(tmp_path: Path) -> None:
+def test_class_named_none_is_not_treated_as_missing(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("income,debt,job,town,repaid\n" + "1,2,a,b,None\n1,2,a,b,late\n1,2,a,b,NA\n" * 10)
     task = make(path, classes=["none", "late"])
     assert len(task.training) + len(task.held_out) == 20
 
 
-def test_a_separate_file_to_judge_by(tmp_path: Path) -> None:
+def test_separate_validation_file_is_used(tmp_path: Path) -> None:
     others = write(tmp_path / "tests.csv", 30, seed=1)
     task = make(write(tmp_path / "t.csv", 100), {"held_out": others})
     assert (len(task.training), len(task.held_out)) == (100, 30)
 
 
-def test_class_weights_make_a_mistake_on_a_rare_class_dearer(tmp_path: Path) -> None:
+def test_class_weights_increase_loss_on_rare_class(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", 50)
     outputs, targets = torch.tensor([[5.0, 0.0], [5.0, 0.0]]), torch.tensor([0, 1])
     even, uneven = (make(path, class_weights=weights).loss(outputs, targets) for weights in (None, [1, 9]))
@@ -126,43 +126,43 @@ def _refusal(path: Path, data: dict[str, Any] | None = None, **options: object) 
     return str(problem.value).replace(f"{path}", "FILE")
 
 
-def test_what_does_not_fit_is_one_sentence(tmp_path: Path) -> None:
+def test_table_that_does_not_match_study_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", 40)
     path.write_text(path.read_text() + "1,2,a,b,perhaps\n")
     assert _refusal(path) == (
-        "FILE: line 42: repaid is 'perhaps', and the study knows only no, yes. If this site means the same by its own "
-        'codes, say so in node.toml, under this data: values."repaid" = { "perhaps" = "..." }'
+        "FILE: line 42: repaid is 'perhaps', but the study lists only no, yes. If this site uses different "
+        'codes, map them in node.toml, under this data: values."repaid" = { "perhaps" = "..." }'
     )
     assert _refusal(path, numbers=["incom"]).startswith("FILE has no column incom; it has income, debt")
     assert _refusal(path, label="town", classes=["Bern", "Zug"], numbers=["job"], categories={}).startswith(
         "FILE: line 2: job is not a number: "
     )
     write(path, 1)
-    assert _refusal(path) == "FILE has 1 rows, too few to hold some out and share the rest"
+    assert _refusal(path) == "FILE has 1 rows, too few for each shard's training and validation sets"
     path.write_text("income,debt,job,town,repaid\n1,2,a,b,\n")
     assert _refusal(path) == "FILE: no row has a value of repaid"
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
-        ({"numbers": [], "categories": {}}, "numbers and categories are missing: from which columns"),
-        ({"numbers": ["income", "Repaid"]}, "label, numbers and categories: repaid is there twice"),
-        ({"classes": ["1", "1.0"]}, "classes: 1 is there twice"),
-        ({"categories": {"job": ["a", "A"]}}, "categories.job: a is there twice"),
-        ({"categories": {"job": 1}}, "categories.job: must be a whole number >= 2"),
+        ({"numbers": [], "categories": {}}, "numbers and categories are missing"),
+        ({"numbers": ["income", "Repaid"]}, "label, numbers and categories: repaid is listed twice"),
+        ({"classes": ["1", "1.0"]}, "classes: 1 is listed twice"),
+        ({"categories": {"job": ["a", "A"]}}, "categories.job: a is listed twice"),
+        ({"categories": {"job": 1}}, "categories.job: must be an integer >= 2"),
         ({"class_weights": [1.0]}, "class_weights: must be 2 numbers, one for each class"),
-        ({"Hiden": [8]}, "task.options.Hiden: not a known key; did you mean hidden?"),
-        ({"classes": ["yes"]}, "classes: has 1 entries; at least 2 are needed"),
-        ({"classes": [*range(257)]}, "classes: has 257 entries; at most 256 are possible"),
-        ({"numbers": [f"n{n}" for n in range(2001)]}, "numbers: has 2001 entries; at most 2000 are possible"),
-        ({"categories": {"job": [*range(1001)]}}, "categories.job: has 1001 entries; at most 1000 are possible"),
-        ({"classes": "yes"}, "classes: must be a list, and is a text in quotes"),
-        ({"columns": {}}, "columns: not a known key; allowed are label, classes"),
+        ({"Hiden": [8]}, "task.options.Hiden: unknown key; did you mean hidden?"),
+        ({"classes": ["yes"]}, "classes: has 1 entries; at least 2"),
+        ({"classes": [*range(257)]}, "classes: has 257 entries; at most 256"),
+        ({"numbers": [f"n{n}" for n in range(2001)]}, "numbers: has 2001 entries; at most 2000"),
+        ({"categories": {"job": [*range(1001)]}}, "categories.job: has 1001 entries; at most 1000"),
+        ({"classes": "yes"}, "classes: must be a list"),
+        ({"columns": {}}, "columns: unknown key"),
     ],
 )
-def test_options_that_can_not_be(options: dict[str, object], said: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(OperatorError) as problem:
         parse_options(OPTIONS | options)
     assert str(problem.value).startswith("task.options")
-    assert said in str(problem.value)
+    assert message in str(problem.value)
