@@ -1,1 +1,1 @@
-"""Stories of rounds, told in plain words over the pure cores: each is a text file that a reviewer can read."""
+"""Data-driven tests of the sans-I/O round cores. Each scenario is a text file of commands and expected output."""

@@ -1,4 +1,4 @@
-"""The sentences that a script may say, and what they do on the stage."""
+"""The commands of the scenario language, and their handlers."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -30,8 +30,8 @@ from tests.scenarios.output import WITHOUT_TRAINING
 
 _CLUSTER = re.compile(
     r"a cluster of (\d+), deadline ([\d.]+) s, interval ([\d.]+) s(?:, quorum (\d+))?"
-    r"(?:, window ([\d.]+) s)?(?:, a key for (\d+) rounds)?(?:, in (\w+))?(?:, most drop ([\d.]+))?"
-    r"(?:, a model takes ([\d.]+) s)?"
+    r"(?:, window ([\d.]+) s)?(?:, a key for (\d+) rounds)?(?:, in (\w+))?(?:, max drop ([\d.]+))?"
+    r"(?:, a transfer takes ([\d.]+) s)?"
 )
 SAMPLES = 100
 
@@ -40,7 +40,7 @@ _commands: list[tuple[re.Pattern[str], Command]] = []
 
 
 def command(pattern: str) -> Callable[[Command], Command]:
-    """Register what a sentence does."""
+    """Register a handler for the commands that match ``pattern``."""
 
     def register(play: Command) -> Command:
         _commands.append((re.compile(pattern), play))
@@ -50,7 +50,7 @@ def command(pattern: str) -> Callable[[Command], Command]:
 
 
 def play(stage: Stage, line: str) -> Lines:
-    """Do what one line says; return what follows from it."""
+    """Execute one command, and return its output lines."""
     if found := _CLUSTER.fullmatch(line):
         quorum = None if found[4] is None else int(found[4])
         stage.size = int(found[1])
@@ -62,10 +62,10 @@ def play(stage: Stage, line: str) -> Lines:
         stage.most_drop = float(found[8] or 1)
         stage.transfer = TransferTimeEstimate(int(float(found[9] or 0) * 2**23))
         return []
-    if found := re.fullmatch(r"the study (\w+) waits for its turn", line):
+    if found := re.fullmatch(r"the study (\w+) is queued", line):
         stage.next_study = found[1]
         return []
-    if line == "tokens take a moment":
+    if line == "tokens are asynchronous":
         stage.tokens_are_slow = True
         return []
     if found := re.fullmatch(r"the best model is (m\w+), accuracy ([\d.]+)", line):
@@ -83,10 +83,10 @@ def play(stage: Stage, line: str) -> Lines:
     raise LookupError(f"no such command: {line}")
 
 
-# --- what the aggregator is told -------------------------------------------------------------------------------------
+# --- aggregator events -----------------------------------------------------------------------------------------------
 
 
-@command(r"leads term (\d+) from (m\w+|nothing)(, whose bytes are missing)?")
+@command(r"leads term (\d+) from (m\w+|nothing)(, whose file is missing)?")
 def _lead(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     node.term = int(said[1])
     head = None if said[2] == "nothing" else stage.model(said[2])
@@ -96,12 +96,12 @@ def _lead(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
     return node.aggregator.start(node.term, agenda, stage.now)
 
 
-@command(r"leads no more")
+@command(r"steps down")
 def _stop(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.stop(stage.now)
 
 
-@command(r"its key (k\w+)(?: of term (\d+))? is made")
+@command(r"its key (k\w+)(?: of term (\d+))? is ready")
 def _key_made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     term = int(said[2] or node.term)
     return node.aggregator.on_key_ready(term, stage.key_id(said[1]), b"k" * 300, stage.now)
@@ -113,7 +113,7 @@ def _live(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
     return node.aggregator.on_live_peers_changed(live, stage.now)
 
 
-@command(r"opens (u\w+)(?: with (\w+))? for round (\d+) on (m\w+)(?:, which (.*))?")
+@command(r"decrypts (u\w+)(?: with (\w+))? for round (\d+) on (m\w+)(?:, which (.*))?")
 def _opens_update(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     token = stage.token(said[2] or f"token of {said[1]}")
     update = UpdateDecrypted(
@@ -128,7 +128,7 @@ def _opens_update(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[act
     return node.aggregator.on_collector_event(update, stage.now)
 
 
-@command(r"has made (m\w+)(?: in term (\d+))?(?:, and its base has accuracy ([\d.]+))?")
+@command(r"has aggregated (m\w+)(?: in term (\d+))?(?:, and its base has accuracy ([\d.]+))?")
 def _made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     term = int(said[2] or node.term)
     judged = None if said[3] is None else Metrics(float(said[3]), 0.2, 1000)
@@ -138,28 +138,28 @@ def _made(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Act
     )
 
 
-@command(r"has judged (m\w+): accuracy ([\d.]+)")
+@command(r"has evaluated (m\w+): accuracy ([\d.]+)")
 def _judged(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     made = AggregationResult(stage.digest(said[1]), Metrics(float(said[2]), 0.2, 1000))
     return node.aggregator.on_aggregated(node.term, round_of(said[1]) + 1, made, stage.now)
 
 
-@command(r"turns to the study (\w+), which begins with (m\w+)")
+@command(r"switches to the study (\w+), which starts from (m\w+)")
 def _turns(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return stage.turn(node.aggregator, said[1], None, said[2])
 
 
-@command(r"turns back to the study (\w+) and its model (m\w+) for round (\d+)")
+@command(r"switches back to the study (\w+) and its model (m\w+) for round (\d+)")
 def _turns_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return stage.turn(node.aggregator, said[1], said[2], f"m{said[3]}")
 
 
-@command(r"is asked to go back to (m\w+)")
+@command(r"is asked to roll back to (m\w+)")
 def _roll_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.roll_back(stage.model(said[1]), stage.now)
 
 
-@command(r"has brought back (m\w+) for round (\d+)(?: in term (\d+))?")
+@command(r"has restored (m\w+) for round (\d+)(?: in term (\d+))?")
 def _brought_back(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     term = int(said[3] or node.term)
     node.stored.add(stage.digest(said[1]))
@@ -171,20 +171,20 @@ def _failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.A
     return node.aggregator.on_aggregation_failed(node.term, int(said[1]), said[2], stage.now)
 
 
-@command(r"hears that (\w+) stored (m\w+)(?: of round (\d+))?(?: in term (\d+))?")
+@command(r"learns that (\w+) stored (m\w+)(?: of round (\d+))?(?: in term (\d+))?")
 def _peer_stored(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     answer = ModelStoredAck(int(said[4] or node.term), int(said[3] or round_of(said[2])), stage.digest(said[2]))
     return node.aggregator.on_member_message(said[1], answer, stage.now)
 
 
-@command(r"its token key of round (\d+) is made")
+@command(r"its token key of round (\d+) is ready")
 def _begun(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.on_collector_event(
         sealed.TokenKeyCreated(stage.token_key(f"t{said[1]}")), stage.now, for_round=(node.term, int(said[1]))
     )
 
 
-@command(r"hears that (node\d) wants its token of round (\d+)")
+@command(r"learns that (node\d) requests its token of round (\d+)")
 def _token_wanted(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     if said[1] not in node.aggregator.membership.members:
         return []
@@ -193,27 +193,27 @@ def _token_wanted(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[act
     )
 
 
-@command(r"gets its token of round (\d+)")
+@command(r"receives its token of round (\d+)")
 def _token(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.participant.on_submitter_event(sealed.TokenReceived(stage.token_key(f"t{said[1]}")), stage.now)
 
 
-@command(r"its proposal is refused")
+@command(r"its proposal is rejected")
 def _proposal_refused(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.on_proposal_rejected(stage.now)
 
 
-@command(r"is to hand over")
+@command(r"is asked to transfer leadership")
 def _hand_over(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.begin_leadership_transfer(stage.now)
 
 
-@command(r"has nobody to hand over to")
+@command(r"finds no transferee")
 def _declined(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.on_transfer_declined(stage.now)
 
 
-# --- what both are told ----------------------------------------------------------------------------------------------
+# --- participant events, and events for both roles -------------------------------------------------------------------
 
 
 @command(r"has stored (m\w+)")
@@ -223,14 +223,14 @@ def _stored(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.A
     return [*node.aggregator.on_model_stored(digest, stage.now), *node.participant.on_model_stored(digest, stage.now)]
 
 
-@command(r"(m\w+) is committed(, the last one of its study|, and nobody knows the columns yet)?")
+@command(r"(m\w+) is committed(, the last one of its study|, without column statistics)?")
 def _committed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     model = stage.model(said[1], node.term)
     kind: RoundKind = "train" if said[2] is None else "judge" if "last" in said[2] else "describe"
     return stage.committed(node, model, stage.agenda(model, kind))
 
 
-@command(r"the tally of (m\w+) is committed, and no study waits")
+@command(r"the evaluation of (m\w+) is committed, and no study is queued")
 def _tally_committed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     model = stage.model(said[1], node.term)
     tally = msgspec.structs.replace(model, round=model.round + 1, base=model.digest, is_tally=True)
@@ -263,7 +263,7 @@ def _follows(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.
     return node.participant.on_leader_changed(stage.now)
 
 
-@command(r"hears the key (k\w+)")
+@command(r"receives the key (k\w+)")
 def _hears_key(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     node.key = said[1]
     announcement = LeaderKeyAnnouncement("scenario", node.leader, node.term, stage.key_id(said[1]), b"k" * 300)
@@ -271,8 +271,8 @@ def _hears_key(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[action
 
 
 @command(
-    r"hears that round (\d+) is open on (m\w+)(?: under (k\w+))?(?:, (\d+) of (\d+) updates)?(?:, in (\w+))?"
-    r"(, to be delivered later)?(, only to judge it|, only to sum up columns)?"
+    r"learns that round (\d+) is open on (m\w+)(?: under (k\w+))?(?:, (\d+) of (\d+) updates)?(?:, in (\w+))?"
+    r"(, to be delivered later)?(, evaluation only|, statistics only)?"
 )
 def _hears_opening(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     opening = RoundAnnouncement(
@@ -301,12 +301,12 @@ def _proposed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions
     return node.participant.on_proposal(proposed, stage.now, with_body=said[3] is not None)
 
 
-@command(r"can't open the body of (m\w+)")
+@command(r"can't decrypt the body of (m\w+)")
 def _unreadable(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.participant.on_proposal_unreadable(stage.digest(said[1]), stage.now)
 
 
-@command(r"finds (m\w+) damaged")
+@command(r"finds (m\w+) corrupt")
 def _damaged(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     digests = frozenset({stage.digest(said[1])})
     node.stored -= digests
@@ -324,14 +324,14 @@ def _training_failed(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[
     return node.participant.on_training_failed(said[1], "task", stage.now)
 
 
-@command(r"hears that (node\d) (can|can't) take part in round (\d+)(?:, term (\d+))?(?: \((\w+)\))?")
+@command(r"learns that (node\d) (can|can't) participate in round (\d+)(?:, term (\d+))?(?: \((\w+)\))?")
 def _participation(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     absence = None if said[2] == "can" else cast(Absence, said[5] or "task")
     message = Participation(int(said[4] or node.term), int(said[3]), absence)
     return node.aggregator.on_member_message(said[1], message, stage.now)
 
 
-@command(r"hears that (node\d) has finished round (\d+)")
+@command(r"learns that (node\d) has finished round (\d+)")
 def _finished(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     return node.aggregator.on_member_message(said[1], UpdateReady(node.term, int(said[2])), stage.now)
 
@@ -358,7 +358,7 @@ def _training_stopped(stage: Stage, node: Node, said: re.Match[str]) -> Iterable
     return node.participant.on_training_stopped(stage.now)
 
 
-@command(r"gets a receipt for (u\w+)(?: under (k\w+))?(?:: refused, (.*))?")
+@command(r"receives a receipt for (u\w+)(?: under (k\w+))?(?:: rejected, (.*))?")
 def _receipt(stage: Stage, node: Node, said: re.Match[str]) -> Iterable[actions.Action]:
     update_id, key_id = stage.update_id(said[1]), stage.key_id(said[2] or node.key)
     came = sealed.ReceiptReceived(update_id, key_id, accepted=said[3] is None, reason=said[3] or "")

@@ -1,8 +1,8 @@
-"""The stage: nodes of one cluster, each with the two cores of a round.
+"""The scenario harness: the nodes of one cluster, each with an aggregator core and a participant core.
 
-The names of a script stand for values: ``m4`` is the model of round 4 (``m4b`` another one), ``u1`` an update,
-``k1`` a leader's key. The study is called ``digits`` until a leader turns to another one. Nothing is carried between
-the nodes: what one hears is what the script says that it hears.
+Scripts use symbolic names: ``m4`` is the model of round 4 (``m4b`` a different one), ``u1`` an update, and ``k1`` a
+leader's key. The study is called ``digits`` until a leader switches to another one. No messages pass between the
+nodes: a node receives only what the script delivers to it.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ Lines = Sequence[str]
 
 @dataclass
 class Node:
-    """One node's two cores, and what the script said last to it."""
+    """One node's two cores, and the leader, term and key that the script gave it last."""
 
     name: NodeName
     aggregator: Aggregator
@@ -50,7 +50,7 @@ class Node:
 
 @dataclass
 class Stage:
-    """All nodes of a script, one clock, and the names of things."""
+    """All nodes of a script, their shared clock, and the symbolic names."""
 
     now: Monotonic = field(default_factory=lambda: Monotonic(1000.0))
     names: dict[object, str] = field(default_factory=dict)
@@ -67,7 +67,7 @@ class Stage:
     # --- time and state ----------------------------------------------------------------------------------------------
 
     def after(self, seconds: float) -> Lines:
-        """Tick all nodes each second. The same words again and again are one line, with their times."""
+        """Tick all nodes once a second. Repeated output lines are merged into one, prefixed with their times."""
         begin, times = self.now, dict[str, list[float]]()
         while self.now < begin + seconds:
             self.now = Monotonic(min(self.now + 1.0, begin + seconds))
@@ -79,7 +79,7 @@ class Stage:
         return [f"{_when(at)} {line}" for line, at in times.items()]
 
     def _answers(self, aggregator: Aggregator) -> Iterable[do.Action]:
-        """Have the live peers say something about the open round that tells the leader nothing else."""
+        """Send an irrelevant message from each live peer, which only shows the aggregator that the peer responds."""
         live, current = aggregator.membership.live_peers, aggregator._current
         if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
             for peer in sorted(live):
@@ -88,7 +88,7 @@ class Stage:
                 )
 
     def _make_room(self, aggregator: Aggregator) -> Iterable[do.Action]:
-        """Turn to the study that waits if the present one can't go on."""
+        """Switch to the queued study if the current one is blocked."""
         if self.next_study and aggregator.plan and aggregator.stall_reason(self.now):
             name, self.next_study = self.next_study, None
             yield from self.turn(aggregator, name, None, f"m{aggregator.plan.round}{name}")
@@ -107,7 +107,7 @@ class Stage:
         return lines
 
     def _token_work(self, node: Node, action: do.Action) -> Iterable[do.Action] | None:
-        """Do at once what takes the shells a moment, unless the script is about that moment."""
+        """Complete token operations immediately, unless the script has made them asynchronous."""
         if self.tokens_are_slow:
             return None
         if isinstance(action, sealed.StartCollecting):
@@ -120,7 +120,7 @@ class Stage:
         return None
 
     def _named(self, text: str) -> str:
-        """Put the script's names where a sentence for people shows the beginning of a digest."""
+        """Replace abbreviated digests in a message with their symbolic names."""
         for digest, name in self.names.items():
             if isinstance(digest, str):
                 text = text.replace(short_digest(digest), name)
@@ -146,7 +146,7 @@ class Stage:
         return self.nodes[name]
 
     def participant(self, kept: FinishedUpdate | None, stored: set[Digest]) -> Participant:
-        """Return a participant that begins with what is on its disk."""
+        """Return a participant that starts from the given persistent state."""
         participant = Participant(
             kept, stored, self.now, transfer=self.transfer, submitters=create_submitters(self.transfer)
         )
@@ -154,12 +154,12 @@ class Stage:
         return participant
 
     def agenda(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
-        """Return what follows a model."""
+        """Return the plan for the round after ``head``."""
         round_ = 0 if head is None else head.round + 1
         return RoundPlan(self.study, InitialModel(self.digest("m0")), head, round_, kind)
 
     def turn(self, aggregator: Aggregator, study: StudyName, head: str | None, first: str) -> Iterable[do.Action]:
-        """Have a leader turn to another study; the round to come is that of ``first``."""
+        """Switch the aggregator to another study; the next round is that of the model ``first``."""
         self.study = msgspec.structs.replace(self.study, name=study)
         newest = None if head is None else self.model(head)
         agenda = RoundPlan(self.study, InitialModel(self.digest(first)), newest, round_of(first))
@@ -171,7 +171,7 @@ class Stage:
         return RollbackTarget(self.model(self.best[0]), "it was better")
 
     def committed(self, node: Node, model: GlobalModel, agenda: RoundPlan | None) -> Iterable[do.Action]:
-        """Have a node hear that consensus committed a model, and what comes next."""
+        """Notify both of a node's cores of a committed model, and its aggregator of the next plan."""
         return [
             *node.aggregator.on_model_committed(model, agenda, self.now),
             *node.participant.on_model_committed(model, self.now),
@@ -181,27 +181,23 @@ class Stage:
         return self.names[value]
 
     def digest(self, name: str) -> Digest:
-        """Return the digest that a model's name stands for."""
         digest = compute_digest(name.encode())
         self.names[digest] = name
         return digest
 
     def update_id(self, name: str) -> bytes:
-        """Return the id that an update's name stands for."""
         return self._identifier(name, 16)
 
     def key_id(self, name: str) -> bytes:
-        """Return the id that a key's name stands for."""
         return self._identifier(name, 32)
 
     def token_key(self, name: str) -> bytes:
-        """Return the key that a token key's name stands for."""
         key = hashlib.shake_256(name.encode()).digest(256)
         self.names[key] = name
         return key
 
     def token(self, name: str) -> bytes:
-        """Return what identifies a token; ``nothing`` is none."""
+        """Return the id of a named token; ``nothing`` means no token."""
         return b"" if name == "nothing" else self._identifier(name, 32)
 
     def _identifier(self, name: str, size: int) -> bytes:
@@ -210,40 +206,37 @@ class Stage:
         return identifier
 
     def kept(self, name: str, round_: str, base: str) -> FinishedUpdate:
-        """Return a finished update."""
         return FinishedUpdate(self.update_id(name), self.study.name, int(round_), self.digest(base))
 
     def model(self, name: str, term: int = 1) -> GlobalModel:
-        """Return the lineage's entry for a model: ``m4`` is of round 4, on ``m3``."""
+        """Return the lineage entry for a model name: ``m4`` belongs to round 4, and is based on ``m3``."""
         round_ = round_of(name)
         base = self.digest(f"m{round_ - 1}") if round_ else None
         return GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
 
     def handle(self, update: str) -> int:
-        """Return a new handle for an opened update."""
+        """Return a new handle for a decrypted update."""
         handle = len(self.names) + 1
         self.names[handle] = update
         return handle
 
 
 def study_of(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
-    """Return the study of a script."""
     return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy(trusted_sites=True))
 
 
 def round_of(model: str) -> int:
-    """Return the round of a model's name."""
     found = re.match(r"m(\d+)", model)
     if found is None:
-        raise LookupError(f"{model} is no model's name, such as m4")
+        raise LookupError(f"{model} is not a model name such as m4")
     return int(found[1])
 
 
 def encoding_of(word: str | None) -> Encoding:
-    """Return the encoding that a script names; the exact one if it names none."""
+    """Return the named encoding; float32 by default."""
     found = next((each for each in get_args(Encoding) if each == (word or "float32")), None)
     if found is None:
-        raise LookupError(f"{word} is no encoding")
+        raise LookupError(f"{word} is not an encoding")
     return found  # type: ignore[no-any-return]
 
 

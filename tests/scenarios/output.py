@@ -1,4 +1,4 @@
-"""What the cores ask for and wait for, as sentences."""
+"""Formatting of the cores' actions and wait reasons as scenario output."""
 
 from collections.abc import Callable
 
@@ -18,44 +18,44 @@ from appliance.protocol.secagg_messages import Cohort
 from appliance.rounds import actions
 
 NameOf = Callable[[object], str]
+"""Maps a digest, update id, handle or key id to its symbolic name (m4, u1, k1)."""
 WITHOUT_TRAINING: dict[RoundKind, str] = {
-    "describe": ", only to sum up columns",
+    "describe": ", statistics only",
     "train": "",
-    "judge": ", only to judge it",
+    "judge": ", evaluation only",
 }
-"""Gives the script's name (m4, u1, k1) of a digest, an update's id, a handle or a key's id."""
 
 
 def tell(action: actions.Action, name: NameOf) -> str:
     """Return an action as a sentence without its subject."""
     match action:
         case actions.GenerateLeaderKey(term):
-            return f"makes a key pair for term {term}"
+            return f"generates a key pair for term {term}"
         case actions.BroadcastStatement(statement, to, with_body):
             whom = "all" if to is None else " ".join(sorted(to))
-            return f"tells {whom}: {_statement(statement, name)}{', with its body' if with_body else ''}"
+            return f"sends to {whom}: {_statement(statement, name)}{', with its body' if with_body else ''}"
         case actions.FetchModelFromPeer(digest, peer):
-            return f"asks {peer} for {name(digest)}"
+            return f"requests {name(digest)} from {peer}"
         case sealed.StartCollecting(_, agenda):
-            return f"begins an empty sum for round {agenda.round}"
+            return f"starts collecting round {agenda.round}"
         case sealed.SignToken(member, _):
             return f"signs the token of {member}"
         case sealed.AddUpdate(handle):
-            return f"counts {name(handle)}"
+            return f"adds {name(handle)}"
         case sealed.SendReceipt(handle, accepted, reason):
-            return f"accepts {name(handle)}" if accepted else f"refuses {name(handle)}: {reason}"
+            return f"accepts {name(handle)}" if accepted else f"rejects {name(handle)}: {reason}"
         case actions.Aggregate(_, round_):
             return f"aggregates round {round_}"
         case actions.RestoreModel(_, _, digest):
-            return f"brings back {name(digest)}"
+            return f"restores {name(digest)}"
         case actions.Propose(model):
             if model.is_tally:
                 accuracy = "none" if model.judged is None else f"{model.judged.accuracy:g}"
-                return f"proposes the tally of {name(model.digest)}, round {model.round}: accuracy {accuracy}"
+                return f"proposes the evaluation of {name(model.digest)}, round {model.round}: accuracy {accuracy}"
             base = "nothing" if model.base is None else name(model.base)
             how = f"{format_participation(model.members, model.updates, model.absent)}, {model.samples} samples"
             if model.version == 0:
-                how = "the first of its study"
+                how = "initial model"
             elif model.rolled_back_to is not None:
                 how = f"back to version {model.rolled_back_to}: {model.because}"
             return (
@@ -65,10 +65,10 @@ def tell(action: actions.Action, name: NameOf) -> str:
         case actions.ProposeSum(locked):
             who = format_participation(locked.voters, len(locked.members), locked.absent)
             return (
-                f"proposes the locked sum {name(locked.digest)} (round {locked.round}, on {name(locked.base)}: {who})"
+                f"proposes the masked sum {name(locked.digest)} (round {locked.round}, on {name(locked.base)}: {who})"
             )
         case actions.ReleaseLeadership():
-            return "hands over"
+            return "releases leadership"
         case actions.LogMessage(level, text):
             return f"logs {level}: {text}"
         case _:
@@ -78,35 +78,35 @@ def tell(action: actions.Action, name: NameOf) -> str:
 def _tell_participant(action: actions.Action, name: NameOf) -> str:
     match action:
         case actions.FetchModel(digest):
-            return f"asks the leader for {name(digest)}"
+            return f"requests {name(digest)} from the leader"
         case actions.StoreProposal(digest):
-            return f"opens the body of {name(digest)}"
+            return f"decrypts the body of {name(digest)}"
         case actions.SendToLeader(to, ModelStoredAck() as answer):
-            return f"tells {to}: {name(answer.digest)} of round {answer.round} is stored, term {answer.term}"
+            return f"sends to {to}: {name(answer.digest)} of round {answer.round} is stored, term {answer.term}"
         case actions.SendToLeader(to, Participation() as message):
             if message.absence is None:
-                return f"tells {to}: I can take part in round {message.round}"
-            return f"tells {to}: I can't take part in round {message.round} ({message.absence})"
+                return f"sends to {to}: I can participate in round {message.round}"
+            return f"sends to {to}: I can't participate in round {message.round} ({message.absence})"
         case actions.SendToLeader(to, UpdateReady() as message):
-            return f"tells {to}: my update of round {message.round} is finished"
+            return f"sends to {to}: my update of round {message.round} is finished"
         case actions.Train(round_, base, _, "train"):
             return f"trains for round {round_} on {name(base)}"
         case actions.Train(round_, base, _, "judge"):
-            return f"judges {name(base)} for round {round_}"
+            return f"evaluates {name(base)} for round {round_}"
         case actions.Train(round_, _, _, "describe"):
-            return f"sums up its columns for round {round_}"
+            return f"computes column statistics for round {round_}"
         case actions.StopTraining():
             return "stops training"
         case actions.PauseTraining():
             return "pauses training"
         case sealed.RequestToken(leader, _, round_, token_key):
-            return f"asks {leader} for its token of round {round_} with {name(token_key)}"
+            return f"requests its token of round {round_} with {name(token_key)} from {leader}"
         case sealed.SendUpdate(update_id, _, encoding, _):
             return f"delivers {name(update_id)}{_in(encoding)}"
         case actions.DiscardUpdate(update_id, _):
-            return f"forgets {name(update_id)}"
+            return f"discards {name(update_id)}"
         case _:
-            raise AssertionError(f"no words for {action}")
+            raise AssertionError(f"no format for {action}")
 
 
 def _statement(statement: LeaderStatement, name: NameOf) -> str:
@@ -119,28 +119,28 @@ def _statement(statement: LeaderStatement, name: NameOf) -> str:
             f"{statement.accepted} of {statement.expected} updates, quorum {statement.quorum}"
             f"{_terms(statement.sealed)}"
             f"{WITHOUT_TRAINING[statement.kind]}"
-            f"{'; not from ' if absent else ''}{', '.join(absent)}"
+            f"{'; absent: ' if absent else ''}{', '.join(absent)}"
         )
     if isinstance(statement, Cohort):
         others = set(statement.holders) - set(statement.members)
         held = f", and {format_names(others)} {'holds' if len(others) == 1 else 'hold'} shares" if others else ""
         return f"mask your updates of round {statement.round}, {format_names(statement.members)}{held}"
-    what = "locked sum" if statement.kind == "sum" else "proposed model"
+    what = "masked sum" if statement.kind == "sum" else "proposed model"
     return f"store {name(statement.digest)}, {what} of round {statement.round}"
 
 
 def _terms(sealed: SealingParameters | None) -> str:
     if sealed is None:
-        return ", to be summed"
+        return ", with secure aggregation"
     return f"{_in(sealed.encoding)}{'' if sealed.deliver else ', to be delivered later'}"
 
 
 def _in(encoding: Encoding) -> str:
-    """Return what says an encoding; the exact one goes without saying."""
+    """Return the suffix that names an encoding; empty for float32."""
     return "" if encoding == "float32" else f", in {encoding}"
 
 
 def tell_wait(wait: actions.WaitReason, now: float) -> str:
-    """Return a wait as a sentence: reason, since, until."""
-    bound = "no bound" if wait.until is None else f"{wait.until - now:g} s left"
+    """Format a wait reason with its elapsed and remaining time."""
+    bound = "no deadline" if wait.until is None else f"{wait.until - now:g} s left"
     return f"{wait.reason} (for {now - wait.since:g} s, {bound})"

@@ -1,12 +1,12 @@
-"""The form of a scenario file: comments, and blocks of commands, a ruler, and the expected output.
+"""The scenario file format: comments, and blocks that consist of commands, a separator, and the expected output.
 
-    # What the story is about.
+    # A description of the scenario.
 
     node0: leads term 1 from m4
     ----
-    node0: makes a key pair for term 1
+    node0: generates a key pair for term 1
 
-Commands are whole sentences (``sentences.py`` lists them). A block without output says ``ok``.
+``commands.py`` lists the commands. A block without output says ``ok``.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ NOTHING = "ok"
 
 
 def replay(text: str, play: Callable[[str], Sequence[str]]) -> str:
-    """Play every command of a script; return the script with the output that came."""
+    """Run every command of a script; return the script with the actual output."""
     result: list[str] = []
     lines = text.splitlines()
     number = 0

@@ -1,4 +1,4 @@
-"""Small models for the tests of aggregation."""
+"""Small models and helpers for the aggregation tests."""
 
 import numpy as np
 from hypothesis import strategies as st
@@ -25,12 +25,12 @@ def drawn(seed: int, layout: ModelLayout = SMALL) -> Arrays:
 
 
 def decode(content: bytes, base: Arrays, layout: ModelLayout, encoding: Encoding) -> Arrays:
-    """Return the tensors that an update's bytes stand for. Raises RemoteError."""
+    """Decode a compressed update into its tensors. Raises RemoteError."""
     return whole(parse_encoded(content, layout, encoding).decode(flatten_arrays(base)), layout)
 
 
 def whole(weights: Weights, layout: ModelLayout) -> Arrays:
-    """Return the tensors of a model that is read part by part."""
+    """Read lazily loaded weights chunk by chunk into complete tensors."""
     arrays: Arrays = {}
     for tensor in layout:
         numbers = weights[tensor.name]
@@ -43,7 +43,7 @@ def whole(weights: Weights, layout: ModelLayout) -> Arrays:
 
 
 def models(elements: st.SearchStrategy[float]) -> st.SearchStrategy[Arrays]:
-    """Return a strategy for models of the small layout."""
+    """Return a Hypothesis strategy for models with the small layout."""
     return st.fixed_dictionaries(
         {tensor.name: hnp.arrays(np.float32, tensor.shape, elements=elements) for tensor in SMALL}
     )

@@ -1,4 +1,4 @@
-"""What sites tell of their tables' columns gives the same as all rows in one place, and nothing of single rows."""
+"""Per-site column sums give the same statistics as the pooled rows, and do not reveal single rows."""
 
 import numpy as np
 import pytest
@@ -26,13 +26,13 @@ sites = st.lists(
 
 
 def pooled(*tables: Site) -> NDArray[np.float32]:
-    """Return what follows from the sums that each site encodes."""
+    """Return the statistics computed from the sites' encoded sums."""
     told = [ColumnSums.parse(ColumnSums.from_table(table).encode(), table.shape[1]) for table in tables]
     return sum(told, start=ColumnSums.zeros(tables[0].shape[1])).pooled_statistics()
 
 
 @given(sites)
-def test_the_sum_knows_what_numpy_knows_of_all_rows_in_one_place(tables: list[Site]) -> None:
+def test_summed_statistics_match_numpy_on_pooled_rows(tables: list[Site]) -> None:
     for column, found in enumerate(pooled(*tables).T):
         each = [table[:, column].astype(np.float64) for table in tables]
         told = [known for part in each if len(known := part[~np.isnan(part)]) >= MIN_ROWS]
@@ -46,27 +46,27 @@ def test_the_sum_knows_what_numpy_knows_of_all_rows_in_one_place(tables: list[Si
 
 
 @pytest.mark.parametrize("scale", [1e-8, 1e-4, 1.0, 1e9, 1e15])
-def test_small_rates_and_large_amounts_have_a_spread(scale: float) -> None:
+def test_mean_and_std_are_accurate_for_tiny_and_huge_values(scale: float) -> None:
     column = (np.random.default_rng(0).normal(3.0, 1.0, (1000, 1)) * scale).astype(np.float32)
     assert pooled(column[:300], column[300:])[2:, 0] == pytest.approx([3.0 * scale, scale], rel=0.1)
 
 
-def test_fewer_than_ten_values_are_told_as_none() -> None:
+def test_column_with_fewer_than_ten_values_is_reported_as_missing() -> None:
     few = np.full((MIN_ROWS - 1, 2), 7.0, np.float32)
     assert ColumnSums.from_table(few) == ColumnSums.zeros(2)
     more = np.full((30, 2), 7.0, np.float32)
     more[MIN_ROWS - 1 :, 0] = np.nan
-    assert ColumnSums.from_table(more).columns[0] == (0, 30, 0, 0), "nor is told how few there are"
+    assert ColumnSums.from_table(more).columns[0] == (0, 30, 0, 0), "the number of values is hidden too"
     assert ColumnSums.from_table(more).columns[1][0] == 30
 
 
-def test_what_is_no_number_of_this_world_counts_as_missing() -> None:
+def test_non_finite_and_out_of_range_values_count_as_missing() -> None:
     column = np.array([[5.0]] * 20 + [[np.inf], [-np.inf], [3e38], [np.nan]], np.float32)
     assert pooled(column)[:, 0].tolist() == [20, 4, 5, 0]
 
 
-def test_all_bytes_have_one_length() -> None:
-    """Else a relay could tell sites from one another."""
+def test_encoded_length_does_not_depend_on_values() -> None:
+    """Otherwise a relay could distinguish sites by message length."""
     large = np.full((50, 3), -5e17, np.float32)
     assert len(ColumnSums.from_table(large).encode()) == len(ColumnSums.zeros(3).encode()) == 3 * 4 * 32
 
@@ -91,13 +91,13 @@ def _told(values: int, missing: int = 0, total: int = 0, squares: int = 0) -> by
         (_told(9, 0, 5, 5), "fewer than 10"),
     ],
 )
-def test_bytes_that_can_not_be_are_refused(content: bytes, problem: str) -> None:
+def test_parse_rejects_invalid_column_sums(content: bytes, problem: str) -> None:
     with pytest.raises(RemoteError, match=problem):
         ColumnSums.parse(content, 1)
 
 
 @given(st.binary(min_size=128, max_size=128))
-def test_whatever_is_taken_gives_numbers_that_a_model_can_hold(content: bytes) -> None:
+def test_any_accepted_sums_give_finite_statistics(content: bytes) -> None:
     try:
         found = ColumnSums.parse(content, 1)
     except RemoteError:
@@ -105,18 +105,18 @@ def test_whatever_is_taken_gives_numbers_that_a_model_can_hold(content: bytes) -
     assert np.isfinite(found.pooled_statistics()).all()
 
 
-def test_the_worst_that_is_taken_gives_numbers_that_a_model_can_hold() -> None:
-    """One member could else end a study: no site can train on a model that is not finite."""
+def test_most_extreme_accepted_sums_give_finite_statistics() -> None:
+    """Otherwise one member could halt a study, because no site can train a model with non-finite values."""
     found = ColumnSums.parse(_told(10, 0, -10 * 2**132, 10 * 2**192), 1)
     assert np.isfinite(found.pooled_statistics()).all()
 
 
-def test_a_model_keeps_the_columns_with_which_it_has_learned() -> None:
+def test_model_with_column_statistics_needs_no_statistics_round() -> None:
     layout = (TensorLayout("0.pooled", "F32", (4, 1)), TensorLayout("1.weight", "F32", (1,)))
     fresh = serialize({"0.pooled": np.zeros((4, 1), np.float32), "1.weight": np.ones(1, np.float32)}, layout)
     known = pooled(np.arange(20, dtype=np.float32)[:, None])
     assert columns_to_report(fresh) == 1
     assert columns_to_report(with_statistics(fresh, known)) == 0
     assert columns_to_report(serialize({"1.weight": np.ones(1, np.float32)}, layout[1:])) == 0
-    with pytest.raises(RemoteError, match="no place"):
+    with pytest.raises(RemoteError, match="no tensor"):
         with_statistics(fresh, np.zeros((4, 2), np.float32))

@@ -1,4 +1,4 @@
-"""Encoded updates: what rounding costs, what feedback gives back, and that nothing else than an update is decoded."""
+"""Update compression: quantization error, error feedback, and rejection of malformed input."""
 
 import json
 import tracemalloc
@@ -31,18 +31,18 @@ def difference(one: Arrays, other: Arrays) -> dict[str, np.ndarray]:
 
 
 def written(encoding: Encoding, change: Callable[[dict[str, Any]], object]) -> bytes:
-    """Return a sound update with a change in its tensors, in the library's bytes."""
+    """Return a valid encoded update with ``change`` applied to its tensors, serialized by the safetensors library."""
     content, _ = encode(UPDATE, BASE, SMALL, encoding)
     tensors = {name: array.copy() for name, array in safetensors.numpy.load(content).items()}
     change(tensors)
     return safetensors.numpy.save(tensors)
 
 
-# --- there and back --------------------------------------------------------------------------------------------------
+# --- round trip ------------------------------------------------------------------------------------------------------
 
 
 @given(models(FINITE), models(FINITE))
-def test_float32_is_exact_and_looks_at_nothing_else(update: Arrays, base: Arrays) -> None:
+def test_float32_is_lossless_and_ignores_base_and_residual(update: Arrays, base: Arrays) -> None:
     content, lost = encode(update, {}, SMALL, "float32", base)
     assert content == serialize(update, SMALL)
     assert lost is None
@@ -52,7 +52,7 @@ def test_float32_is_exact_and_looks_at_nothing_else(update: Arrays, base: Arrays
 
 @lossy
 @given(update=models(WEIGHTS), base=models(WEIGHTS))
-def test_rounding_is_bounded_by_the_largest_difference_of_each_tensor(
+def test_quantization_error_is_bounded_by_largest_delta_per_tensor(
     encoding: Encoding, update: Arrays, base: Arrays
 ) -> None:
     decoded = decode(encode(update, base, SMALL, encoding)[0], base, SMALL, encoding)
@@ -65,10 +65,10 @@ def test_rounding_is_bounded_by_the_largest_difference_of_each_tensor(
 
 @lossy
 @given(update=models(FINITE), base=models(FINITE), residual=models(FINITE))
-def test_any_finite_update_can_be_encoded_and_stays_finite(
+def test_any_finite_update_stays_finite_after_round_trip(
     encoding: Encoding, update: Arrays, base: Arrays, residual: Arrays
 ) -> None:
-    """To the ends of float32, far beyond those of float16: nothing becomes infinity, and nothing raises."""
+    """Covers the whole float32 range, far beyond that of float16."""
     content, lost = encode(update, base, SMALL, encoding, residual)
     decoded = decode(content, base, SMALL, encoding)
     assert lost is not None
@@ -80,7 +80,7 @@ def test_any_finite_update_can_be_encoded_and_stays_finite(
 
 
 @lossy
-def test_a_difference_beyond_float16_comes_through(encoding: Encoding) -> None:
+def test_delta_beyond_float16_range_survives_round_trip(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (3,)),)
     base, update = {"a": np.zeros(3, np.float32)}, {"a": np.array([1e6, -3e5, 0.0], np.float32)}
     decoded = decode(encode(update, base, layout, encoding)[0], base, layout, encoding)["a"]
@@ -89,22 +89,20 @@ def test_a_difference_beyond_float16_comes_through(encoding: Encoding) -> None:
 
 @lossy
 @given(update=models(WEIGHTS), base=models(WEIGHTS))
-def test_the_same_update_has_the_same_bytes_whatever_its_memory_looks_like(
-    encoding: Encoding, update: Arrays, base: Arrays
-) -> None:
+def test_encoding_does_not_depend_on_memory_layout(encoding: Encoding, update: Arrays, base: Arrays) -> None:
     turned = {name: np.array(update[name], order="F") for name in reversed(update)}
     assert encode(turned, base, SMALL, encoding)[0] == encode(update, base, SMALL, encoding)[0]
 
 
 @lossy
 @given(update=models(FINITE), base=models(FINITE))
-def test_the_length_depends_on_encoding_and_layout_alone(encoding: Encoding, update: Arrays, base: Arrays) -> None:
+def test_encoded_length_depends_only_on_encoding_and_layout(encoding: Encoding, update: Arrays, base: Arrays) -> None:
     zeros = {name: np.zeros_like(array) for name, array in base.items()}
     assert len(encode(update, base, SMALL, encoding)[0]) == len(encode(zeros, zeros, SMALL, encoding)[0])
 
 
 @lossy
-def test_an_unchanged_model_and_an_empty_tensor_cost_nothing(encoding: Encoding) -> None:
+def test_unchanged_model_and_empty_tensor_are_lossless(encoding: Encoding) -> None:
     layout: ModelLayout = (*SMALL, TensorLayout("z", "F32", (0, 4)))
     base = BASE | {"z": np.empty((0, 4), np.float32)}
     content, lost = encode(base, base, layout, encoding)
@@ -115,7 +113,7 @@ def test_an_unchanged_model_and_an_empty_tensor_cost_nothing(encoding: Encoding)
 
 
 @lossy
-def test_what_is_too_small_to_be_scaled_waits_in_the_residual(encoding: Encoding) -> None:
+def test_delta_too_small_to_scale_stays_in_residual(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (2,)),)
     zero, tiny = {"a": np.zeros(2, np.float32)}, {"a": np.array([1e-38, -1e-40], np.float32)}
     content, lost = encode(tiny, zero, layout, encoding)
@@ -125,7 +123,7 @@ def test_what_is_too_small_to_be_scaled_waits_in_the_residual(encoding: Encoding
 
 
 @lossy
-def test_tensors_longer_than_a_chunk_come_back_whole(encoding: Encoding) -> None:
+def test_tensor_longer_than_one_chunk_survives_round_trip(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (3, 40_001)),)
     random = np.random.default_rng(0)
     base = {"a": random.standard_normal((3, 40_001)).astype(np.float32)}
@@ -135,7 +133,7 @@ def test_tensors_longer_than_a_chunk_come_back_whole(encoding: Encoding) -> None
 
 
 @pytest.mark.parametrize("encoding", LOSSY)
-def test_arrays_of_another_layout_are_the_callers_mistake(encoding: Encoding) -> None:
+def test_encode_raises_value_error_for_mismatched_layout(encoding: Encoding) -> None:
     for update, base, residual in (
         (UPDATE | {"scale": np.zeros(1, np.float32)}, BASE, None),
         (UPDATE, BASE | {"scale": np.zeros(1, np.float32)}, None),
@@ -152,10 +150,8 @@ def test_arrays_of_another_layout_are_the_callers_mistake(encoding: Encoding) ->
 
 @lossy
 @given(updates=st.lists(models(WEIGHTS), min_size=1, max_size=8), base=models(WEIGHTS))
-def test_over_the_rounds_all_of_every_difference_arrives(
-    encoding: Encoding, updates: list[Arrays], base: Arrays
-) -> None:
-    """What the leader got, and the last residual, are the sum of all differences: nothing is lost, only late."""
+def test_error_feedback_preserves_sum_of_deltas(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:
+    """The decoded deltas plus the last residual equal the sum of the true deltas."""
     wanted = {name: np.zeros(array.shape) for name, array in base.items()}
     got = {name: np.zeros(array.shape) for name, array in base.items()}
     residual: Arrays | None = None
@@ -169,8 +165,8 @@ def test_over_the_rounds_all_of_every_difference_arrives(
         assert np.allclose(got[name] + residual[name], wanted[name], atol=1e-5, rtol=0)
 
 
-def test_feedback_brings_through_what_rounding_alone_never_would() -> None:
-    """A small step that is always rounded away beside a large one."""
+def test_error_feedback_transmits_deltas_below_quantization_step() -> None:
+    """Without feedback, a small delta next to a large one is always rounded to zero."""
     layout = (TensorLayout("a", "F32", (2,)),)
     base, update = {"a": np.zeros(2, np.float32)}, {"a": np.array([1.0, 0.001], np.float32)}
     with_feedback, without = 0.0, 0.0
@@ -185,16 +181,16 @@ def test_feedback_brings_through_what_rounding_alone_never_would() -> None:
 
 @lossy
 @given(updates=st.lists(models(WEIGHTS), min_size=2, max_size=20), base=models(WEIGHTS))
-def test_the_residual_never_grows(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:
+def test_residual_stays_bounded_over_rounds(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:
     residual: Arrays | None = None
     for update in updates:
         _, residual = encode(update, base, SMALL, encoding, residual)
         assert residual is not None
-        # Half a unit of the largest difference, 20, and of what was added to it.
+        # Half a quantization step for the largest delta (20) plus the residual added to it.
         assert all(np.abs(array).max() <= 20 / 253 + 1e-5 for array in residual.values())
 
 
-# --- hostile bytes ---------------------------------------------------------------------------------------------------
+# --- malformed input -------------------------------------------------------------------------------------------------
 
 
 def set_scale(value: float) -> Callable[[dict[str, Any]], object]:
@@ -222,7 +218,7 @@ def set_scale(value: float) -> Callable[[dict[str, Any]], object]:
         ("int8", lambda tensors: tensors.update(scale=np.zeros((1,), np.int8)), r"scale is not of shape \[\]"),
     ],
 )
-def test_what_is_no_such_update_is_refused_with_its_reason(
+def test_decode_rejects_malformed_update_with_reason(
     encoding: Encoding, change: Callable[[dict[str, Any]], object], reason: str
 ) -> None:
     with pytest.raises(RemoteError, match=reason):
@@ -231,7 +227,7 @@ def test_what_is_no_such_update_is_refused_with_its_reason(
 
 @pytest.mark.parametrize("sent", ["float32", "float16", "int8"])
 @pytest.mark.parametrize("expected", ["float32", "float16", "int8"])
-def test_one_encoding_is_never_taken_for_another(sent: Encoding, expected: Encoding) -> None:
+def test_decode_rejects_update_in_different_encoding(sent: Encoding, expected: Encoding) -> None:
     content, _ = encode(UPDATE, BASE, SMALL, sent)
     if sent == expected:
         decode(content, BASE, SMALL, expected)
@@ -241,7 +237,7 @@ def test_one_encoding_is_never_taken_for_another(sent: Encoding, expected: Encod
 
 
 @lossy
-def test_a_sum_beyond_float32_is_brought_to_its_end(encoding: Encoding) -> None:
+def test_decoded_value_beyond_float32_range_is_clamped(encoding: Encoding) -> None:
     largest = np.finfo(np.float32).max
     base = {name: np.full_like(array, largest) for name, array in BASE.items()}
 
@@ -254,7 +250,7 @@ def test_a_sum_beyond_float32_is_brought_to_its_end(encoding: Encoding) -> None:
 
 
 @lossy
-def test_every_cut_is_refused(encoding: Encoding) -> None:
+def test_decode_rejects_truncated_or_extended_update(encoding: Encoding) -> None:
     content, _ = encode(UPDATE, BASE, SMALL, encoding)
     for length in range(len(content)):
         with pytest.raises(RemoteError):
@@ -264,10 +260,10 @@ def test_every_cut_is_refused(encoding: Encoding) -> None:
 
 
 @lossy
-@given(place=st.integers(0, 400), change=st.integers(1, 255))
-def test_a_changed_byte_is_refused_or_makes_a_finite_model(encoding: Encoding, place: int, change: int) -> None:
+@given(index=st.integers(0, 400), change=st.integers(1, 255))
+def test_corrupted_byte_is_rejected_or_decodes_to_finite_model(encoding: Encoding, index: int, change: int) -> None:
     content = bytearray(encode(UPDATE, BASE, SMALL, encoding)[0])
-    content[place % len(content)] ^= change
+    content[index % len(content)] ^= change
     try:
         decoded = decode(bytes(content), BASE, SMALL, encoding)
     except RemoteError:
@@ -277,13 +273,13 @@ def test_a_changed_byte_is_refused_or_makes_a_finite_model(encoding: Encoding, p
 
 @lossy
 @given(content=st.binary(max_size=300))
-def test_any_bytes_are_refused_and_raise_nothing_else(encoding: Encoding, content: bytes) -> None:
+def test_random_bytes_raise_only_remote_error(encoding: Encoding, content: bytes) -> None:
     with pytest.raises(RemoteError):
         decode(content, BASE, SMALL, encoding)
 
 
 @lossy
-def test_hostile_bytes_cost_no_more_memory_than_the_layout_says(encoding: Encoding) -> None:
+def test_decode_memory_is_bounded_by_layout_for_malicious_input(encoding: Encoding) -> None:
     layout = (TensorLayout("a", "F32", (1000, 1000)),)
     base = {"a": np.zeros((1000, 1000), np.float32)}
     sound, _ = encode(base, base, layout, encoding)
@@ -303,7 +299,7 @@ def test_hostile_bytes_cost_no_more_memory_than_the_layout_says(encoding: Encodi
         assert peak <= most
 
 
-def test_an_encoded_layout_is_sorted_and_says_all() -> None:
+def test_encoded_layout_is_sorted_and_includes_scales() -> None:
     assert encoded_layout(SMALL, "float32") == SMALL
     assert encoded_layout(SMALL, "int8") == (
         TensorLayout(SCALES_TENSOR, "F32", (3,)),

@@ -1,4 +1,4 @@
-"""The sum of all sites' counts has the metrics that scikit-learn finds on the pooled rows. Other bytes are refused."""
+"""Summed evaluation statistics give the metrics that scikit-learn computes on the pooled rows."""
 
 import functools
 import operator
@@ -19,17 +19,17 @@ from appliance.common.model_metadata import Metrics
 
 SITES = 5
 Cases = tuple[NDArray[np.float32], NDArray[np.int64]]
-"""Logits [cases, classes] and the true classes."""
+"""Logits [samples, classes] and the true classes."""
 
 
 def counted(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Counts:
-    """Return the counts of one site, as a trainer makes them."""
+    """Return one site's evaluation statistics, as a trainer computes them."""
     right = int((logits.argmax(1) == targets).sum())
     return Counts.of_classes(logits, targets, right, log_loss(targets, chances(logits), labels=range(logits.shape[1])))
 
 
 def pooled(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Metrics:
-    """Return the metrics of all sites' sum; the first site has half of the cases."""
+    """Return the metrics of the statistics summed over all sites; the first site has half of the samples."""
     cuts = len(targets) // 2 + np.arange(SITES - 1) * (len(targets) // 10)
     parts = zip(np.split(logits, cuts), np.split(targets, cuts), strict=True)
     metrics = functools.reduce(operator.add, (counted(*part) for part in parts)).metrics()
@@ -38,14 +38,13 @@ def pooled(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> Metrics:
 
 
 def chances(logits: NDArray[np.float32]) -> NDArray[np.float64]:
-    """Return the softmax."""
     powers = np.exp(logits - logits.max(1, keepdims=True).astype(np.float64))
     shares: NDArray[np.float64] = powers / powers.sum(1, keepdims=True)
     return shares
 
 
 def calibration_error(logits: NDArray[np.float32], targets: NDArray[np.int64]) -> float:
-    """Return it by its definition (Guo et al. 2017, "On Calibration of Modern Neural Networks", equation 3)."""
+    """Return the expected calibration error (Guo et al. 2017, "On Calibration of Modern Neural Networks", eq. 3)."""
     confidence, right = chances(logits).max(1), logits.argmax(1) == targets
     level = np.minimum((confidence * 10).astype(int), 9)
     gaps = (abs(confidence[level == at].sum() - right[level == at].sum()) for at in range(10))
@@ -53,9 +52,9 @@ def calibration_error(logits: NDArray[np.float32], targets: NDArray[np.int64]) -
 
 
 def drawn(classes: int, cases: int, *, scale: float = 1.0, sure: float = 2.0, seed: int = 0) -> Cases:
-    """Return the answers of a network.
+    """Return synthetic predictions.
 
-    ``sure``: how far the right class stands out. ``scale``: 0.05 is a fresh network, 30 one that is far too confident.
+    ``margin`` is added to the true class's logit. ``scale``: 0.05 is an untrained network, 30 an overconfident one.
     """
     random = np.random.default_rng(seed)
     targets = random.integers(0, classes, cases)
@@ -65,7 +64,7 @@ def drawn(classes: int, cases: int, *, scale: float = 1.0, sure: float = 2.0, se
 
 
 def rare(share: float, cases: int, *, scale: float = 1.0, seed: int = 0) -> Cases:
-    """Return the answers of a network that knows how few cases are positive."""
+    """Return predictions that are calibrated for a rare positive class."""
     random = np.random.default_rng(seed)
     targets = (random.random(cases) < share).astype(np.int64)
     odds = 3 * (random.standard_normal(cases) + 3 * targets) - 4.5 + np.log(share / (1 - share))
@@ -73,7 +72,7 @@ def rare(share: float, cases: int, *, scale: float = 1.0, seed: int = 0) -> Case
 
 
 def tied(scores: int, seed: int = 0) -> Cases:
-    """Return answers that know only so many scores, as from a table with few values; 1: always the same answer."""
+    """Return predictions with only ``scores`` distinct scores, as for a table with few values; 1 is a constant."""
     random = np.random.default_rng(seed)
     value = random.integers(0, scores, 20_000)
     targets = (random.random(20_000) < 0.05 + 0.5 * value / scores).astype(np.int64)
@@ -84,12 +83,12 @@ def tied(scores: int, seed: int = 0) -> Cases:
     "cases",
     [
         pytest.param(drawn(2, 20_000), id="two classes"),
-        pytest.param(drawn(2, 20_000, scale=0.05), id="two classes, fresh network"),
+        pytest.param(drawn(2, 20_000, scale=0.05), id="two classes, untrained network"),
         pytest.param(drawn(2, 20_000, scale=30), id="two classes, overconfident"),
         pytest.param(drawn(2, 20_000, scale=1e5), id="two classes, probabilities of 0 and 1"),
         pytest.param(drawn(3, 5_000), id="three classes"),
         pytest.param(drawn(10, 10_000, sure=6), id="ten classes, good network"),
-        pytest.param(drawn(10, 10_000, scale=0.05, sure=0.5), id="ten classes, fresh network"),
+        pytest.param(drawn(10, 10_000, scale=0.05, sure=0.5), id="ten classes, untrained network"),
         pytest.param(drawn(10, 10_000, scale=30), id="ten classes, overconfident"),
         pytest.param(drawn(30, 5_000), id="thirty classes"),
         pytest.param(rare(0.002, 50_000), id="rare positives"),
@@ -100,7 +99,7 @@ def tied(scores: int, seed: int = 0) -> Cases:
         pytest.param(tied(40), id="forty scores"),
     ],
 )
-def test_the_sum_has_the_metrics_of_the_pooled_rows(cases: Cases) -> None:
+def test_summed_statistics_match_sklearn_on_pooled_rows(cases: Cases) -> None:
     logits, targets = cases
     classes, metrics = logits.shape[1], pooled(*cases)
     one_hot = np.eye(classes, dtype=int)[targets]
@@ -119,19 +118,19 @@ def test_the_sum_has_the_metrics_of_the_pooled_rows(cases: Cases) -> None:
     assert metrics.calibration_error == pytest.approx(calibration_error(logits, targets), abs=1e-3)
 
 
-def test_without_cases_or_classes_there_is_no_more_than_is_known() -> None:
+def test_metrics_are_none_without_samples_or_with_empty_class() -> None:
     assert Counts.none(2).metrics() is None
-    assert Counts.parse(Counts.none(2).encode(), 2) == Counts.none(2), "what a site with few cases sends"
+    assert Counts.parse(Counts.none(2).encode(), 2) == Counts.none(2), "sent by a site with too few samples"
     assert Counts.of(4, 3, -0.5).metrics() == Metrics(0.75, -0.5, 4)
     assert Counts.none(0, ["euros"]).metrics() is None
     logits, targets = drawn(3, 50)
     metrics = counted(logits, np.minimum(targets, 1)).metrics()
     assert metrics is not None
-    assert metrics.f1 is metrics.auroc is metrics.average_precision is None, "the third class has no case"
+    assert metrics.f1 is metrics.auroc is metrics.average_precision is None, "the third class has no samples"
     assert metrics.calibration_error is not None
 
 
-def test_a_tasks_own_metrics_are_means_over_the_rows_of_all_sites() -> None:
+def test_custom_metrics_are_sample_weighted_means_over_sites() -> None:
     names = ("error in euros", "late")
     sites = [
         Counts.of(cases, 0, 1.0).with_own({names[0]: mean, names[1]: 0.25}) for cases, mean in ((10, 5.0), (30, 9))
@@ -145,8 +144,8 @@ def test_a_tasks_own_metrics_are_means_over_the_rows_of_all_sites() -> None:
         sites[0] + Counts.none(0)
 
 
-def test_rows_for_which_an_own_metric_is_undefined_do_not_count() -> None:
-    """Such as the overlap of lesions, in an image without one. A site may have no other images."""
+def test_custom_metric_ignores_rows_where_it_is_undefined() -> None:
+    """For example, the Dice score of an image without a lesion. A site may have only such images."""
     sites = [
         Counts.of(cases, 0, 1.0).with_own({"dice": mean}, {"dice": defined})
         for cases, mean, defined in ((10, 0.5, 10), (90, 0.9, 30), (50, 0.0, 0))
@@ -156,20 +155,20 @@ def test_rows_for_which_an_own_metric_is_undefined_do_not_count() -> None:
     assert Counts.parse(sites[2].encode(), 0, ["dice"]).metrics() == Metrics(0.0, 1.0, 50)
 
 
-def test_the_counts_of_the_first_release_are_read() -> None:
-    """They don't say for how many rows a metric is defined: for all."""
+def test_statistics_in_first_release_format_are_parsed() -> None:
+    """That format has no count of rows for which a metric is defined, so all rows count."""
     site = Counts.of(10, 0, 1.0).with_own({"euros": 5.0})
     assert Counts.parse(site.encode()[:-8], 0, ["euros"]) == site
 
 
-def test_a_site_cant_claim_more_of_an_own_metric_than_of_a_loss() -> None:
+def test_custom_metric_above_loss_limit_is_rejected() -> None:
     sound = Counts.of(3, 0, 1.0).with_own({"euros": float("nan")})
     assert Counts.parse(sound.encode(), 0, ["euros"]) == sound
-    with pytest.raises(RemoteError, match="contradict"):
+    with pytest.raises(RemoteError, match="inconsistent"):
         Counts.parse(replace(sound, own={"euros": sound.own["euros"] + 1}).encode(), 0, ["euros"])
 
 
-def test_a_loss_that_is_no_number_is_as_bad_as_can_be() -> None:
+def test_non_finite_loss_is_clamped_to_limit() -> None:
     for loss, said in ((float("nan"), MOST_LOSS), (float("inf"), MOST_LOSS), (float("-inf"), -MOST_LOSS)):
         metrics = Counts.of(3, 0, loss).metrics()
         assert metrics is not None
@@ -190,7 +189,7 @@ CLASSES = st.sampled_from([0, 2, 3, 10, 101])
 
 
 @given(CLASSES.flatmap(lambda classes: st.tuples(*[some_counts(classes)] * 3)))
-def test_sites_can_be_added_in_any_order(each: tuple[Counts, Counts, Counts]) -> None:
+def test_addition_is_commutative_and_associative(each: tuple[Counts, Counts, Counts]) -> None:
     one, two, three = each
     assert one + two == two + one
     assert (one + two) + three == one + (two + three)
@@ -199,7 +198,7 @@ def test_sites_can_be_added_in_any_order(each: tuple[Counts, Counts, Counts]) ->
 
 
 @given(CLASSES.flatmap(some_counts))
-def test_whatever_a_network_answers_can_be_sent_and_has_metrics(counts: Counts) -> None:
+def test_statistics_of_any_logits_round_trip_and_give_valid_metrics(counts: Counts) -> None:
     content = counts.encode()
     assert len(content) == encoded_length(counts.classes)
     assert Counts.parse(content, counts.classes) == counts
@@ -209,12 +208,12 @@ def test_whatever_a_network_answers_can_be_sent_and_has_metrics(counts: Counts) 
     assert all(share is None or 0 <= share <= 1 for share in shares)
 
 
-def test_counts_of_other_classes_cant_be_added() -> None:
+def test_adding_statistics_with_different_class_counts_raises() -> None:
     with pytest.raises(ValueError, match="counts of 2 and of 3 classes"):
         Counts.none(2) + Counts.none(3)
 
 
-def test_the_length_is_small_and_the_same_for_all_sites() -> None:
+def test_encoded_length_is_small_and_equal_for_all_sites() -> None:
     assert encoded_length(0) < 100
     assert encoded_length(2) < 40 * 1024
     assert encoded_length(10) < 0.03 * 1_600_000
@@ -225,7 +224,7 @@ def test_the_length_is_small_and_the_same_for_all_sites() -> None:
 SOUND = counted(*drawn(3, 300))
 
 
-def test_every_cut_and_anything_more_is_refused() -> None:
+def test_parse_rejects_wrong_length() -> None:
     content = SOUND.encode()
     for length in (*range(0, len(content), 97), len(content) - 1):
         with pytest.raises(RemoteError, match="length"):
@@ -250,27 +249,27 @@ def put(name: str, place: tuple[int, ...], add: int) -> Counts:
 @pytest.mark.parametrize(
     ("counts", "reason"),
     [
-        (changed(cases=301), "answers by class"),
-        (changed(right=301), "cases, right answers and loss"),
-        (changed(loss=301 * MOST_LOSS * 10**6), "cases, right answers and loss"),
-        (changed(loss=-301 * MOST_LOSS * 10**6), "cases, right answers and loss"),
-        (put("answers", (0, 0), 300), "answers by class"),
-        (put("answers", (1, 0), 1), "answers by class"),
-        (put("answers", (2, 0), -1), "answers by class"),
-        (put("levels", (0, 9), 10**8), "confidence"),
-        (put("levels", (0, 9), -(10**7)), "confidence"),
-        (put("levels", (1, 9), -1), "answers by confidence"),
-        (put("levels", (2, 9), 1), "answers by confidence"),
-        (put("histograms", (2, 0, 5), 1), "cases by score"),
-        (put("histograms", (0, 1, 0), 1), "cases by score"),
+        (changed(cases=301), "by class"),
+        (changed(right=301), "and loss"),
+        (changed(loss=301 * MOST_LOSS * 10**6), "and loss"),
+        (changed(loss=-301 * MOST_LOSS * 10**6), "and loss"),
+        (put("answers", (0, 0), 300), "by class"),
+        (put("answers", (1, 0), 1), "by class"),
+        (put("answers", (2, 0), -1), "by class"),
+        (put("levels", (0, 9), 10**8), ": confidence"),
+        (put("levels", (0, 9), -(10**7)), ": confidence"),
+        (put("levels", (1, 9), -1), "by confidence"),
+        (put("levels", (2, 9), 1), "by confidence"),
+        (put("histograms", (2, 0, 5), 1), "by score"),
+        (put("histograms", (0, 1, 0), 1), "by score"),
     ],
 )
-def test_numbers_that_contradict_each_other_are_refused(counts: Counts, reason: str) -> None:
-    with pytest.raises(RemoteError, match=f"contradict each other: {reason}$"):
+def test_parse_rejects_inconsistent_statistics(counts: Counts, reason: str) -> None:
+    with pytest.raises(RemoteError, match=f"inconsistent.*{reason}$"):
         Counts.parse(counts.encode(), 3)
 
 
-def test_negative_and_enormous_numbers_are_refused() -> None:
+def test_negative_and_oversized_counts_are_rejected() -> None:
     with pytest.raises(RemoteError, match="too large"):
         Counts.parse(put("answers", (0, 0), -1000).encode(), 3)
     with pytest.raises(ValueError, match="too many for one site"):
@@ -278,7 +277,7 @@ def test_negative_and_enormous_numbers_are_refused() -> None:
 
 
 @given(st.data())
-def test_other_bytes_are_refused_or_are_counts(data: st.DataObject) -> None:
+def test_corrupted_bytes_are_rejected_or_parse_to_valid_statistics(data: st.DataObject) -> None:
     content = bytearray(SOUND.encode())
     places = st.integers(0, len(content) - 1) | st.integers(0, 16 + 8 * 41 - 1)
     for place in data.draw(st.lists(places, min_size=1, max_size=4)):
@@ -291,7 +290,7 @@ def test_other_bytes_are_refused_or_are_counts(data: st.DataObject) -> None:
     assert (counts + SOUND).metrics() is not None
 
 
-def test_a_hundred_thousand_sites_that_claim_the_most_make_no_sum_overflow() -> None:
+def test_sum_of_100000_maximal_reports_does_not_overflow() -> None:
     most = np.full(MOST_CASES // 100_000, 1e30, np.float32)
     small = Counts.of_classes(np.stack([-most, most], 1), np.ones(len(most), np.int64), len(most), float("inf"))
     largest = functools.reduce(lambda counts, _: _times(counts, 10), range(5), small)

@@ -18,7 +18,7 @@ UPDATES = st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1
 
 
 def average(updates: list[tuple[Arrays, int]]) -> Arrays:
-    """Return what FedAvg says."""
+    """Aggregate the updates with FedAvg."""
     mean = FedAvg(SMALL)
     for arrays, samples in updates:
         mean.add(flatten_arrays(arrays), samples)
@@ -41,18 +41,18 @@ def reference(updates: list[tuple[Arrays, int]]) -> Arrays:
 
 
 @given(UPDATES)
-def test_the_result_is_the_formula_bit_for_bit(updates: list[tuple[Arrays, int]]) -> None:
+def test_fedavg_matches_exact_reference_bit_for_bit(updates: list[tuple[Arrays, int]]) -> None:
     assert serialize(average(updates), SMALL) == serialize(reference(updates), SMALL)
 
 
 @given(UPDATES, st.randoms(use_true_random=False))
-def test_order_does_not_matter_bit_for_bit(updates: list[tuple[Arrays, int]], random: object) -> None:
+def test_fedavg_is_independent_of_update_order(updates: list[tuple[Arrays, int]], random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     assert serialize(average(shuffled), SMALL) == serialize(average(updates), SMALL)
 
 
-def test_order_does_not_matter_where_float64_alone_would_round() -> None:
+def test_fedavg_is_order_independent_where_float64_sum_would_round() -> None:
     layout = (TensorLayout("w", "F32", (100_000,)),)
     random = np.random.default_rng(0)
     updates = [(drawn(seed, layout), int(random.integers(1, 2**29))) for seed in range(12)]
@@ -64,12 +64,12 @@ def test_order_does_not_matter_where_float64_alone_would_round() -> None:
 
 
 @given(models(WEIGHTS), st.lists(st.integers(1, 10**6), min_size=1, max_size=5))
-def test_the_mean_of_one_model_is_that_model(model: Arrays, counts: list[int]) -> None:
+def test_average_of_identical_models_is_that_model(model: Arrays, counts: list[int]) -> None:
     result = average([(model, samples) for samples in counts])
     assert all(np.array_equal(result[name], model[name]) for name in model)
 
 
-def test_it_can_go_on_after_a_result() -> None:
+def test_updates_can_be_added_after_reading_result() -> None:
     mean = FedAvg(SMALL)
     mean.add(flatten_arrays(drawn(1)), 10)
     first = mean.result()
@@ -80,13 +80,13 @@ def test_it_can_go_on_after_a_result() -> None:
     assert all(array.dtype == np.float32 for array in mean.result().values())
 
 
-def test_the_updates_own_arrays_are_left_alone() -> None:
+def test_fedavg_does_not_modify_input_arrays() -> None:
     model = drawn(1)
     average([(model, 7), (drawn(2), 5)])
     assert all(np.array_equal(model[name], drawn(1)[name]) for name in model)
 
 
-def test_the_largest_floats_and_counts_do_not_overflow() -> None:
+def test_largest_floats_and_sample_counts_do_not_overflow() -> None:
     largest = {name: np.full_like(array, np.finfo(np.float32).max) for name, array in drawn(0).items()}
     result = average([(largest, 10**12), (largest, 10**12)])
     assert all(np.array_equal(result[name], largest[name]) for name in largest)
@@ -100,15 +100,15 @@ def test_the_largest_floats_and_counts_do_not_overflow() -> None:
         drawn(0) | {"scale": np.zeros(2, np.float32)},
     ],
 )
-def test_another_model_is_refused_and_adds_nothing(wrong: Arrays) -> None:
+def test_mismatched_update_is_rejected_and_leaves_sum_unchanged(wrong: Arrays) -> None:
     mean = FedAvg(SMALL)
     mean.add(flatten_arrays(drawn(1)), 1)
-    with pytest.raises(ValueError, match="missing or has not"):
+    with pytest.raises(ValueError, match=r"tensor \S+ is missing"):
         mean.add(flatten_arrays(wrong), 1)
     assert all(np.array_equal(array, drawn(1)[name]) for name, array in mean.result().items())
 
 
-def test_no_samples_no_updates_no_other_types() -> None:
+def test_fedavg_rejects_zero_samples_no_updates_and_non_float32() -> None:
     with pytest.raises(ValueError, match="has no weight"):
         FedAvg(SMALL).add(flatten_arrays(drawn(1)), 0)
     with pytest.raises(ValueError, match="no update"):

@@ -1,4 +1,4 @@
-"""The server optimizers equal their papers' formulas over several rounds; their state travels in the model."""
+"""The server optimizers match their papers' formulas over several rounds. Their state is stored in the model."""
 
 from dataclasses import dataclass, field
 
@@ -19,7 +19,7 @@ from tests.unit.aggregation.test_fedavg import WEIGHTS
 from tests.unit.aggregation.test_strategies import FINITE, Updates
 
 LARGE: ModelLayout = (TensorLayout("a", "F32", (300, 1001)), TensorLayout("b", "F32", (33_000,)))
-"""Of several chunks, the last of which is not full."""
+"""A layout that spans several chunks, with a partial last chunk."""
 LARGEST = float(np.finfo(np.float32).max)
 ADAPTIVE = ("fedadam", "fedyogi")
 
@@ -28,9 +28,9 @@ def settings(name: str, **numbers: float) -> Aggregation:
     return Aggregation(name, **numbers)  # type: ignore[arg-type]
 
 
-def one_round(chosen: Aggregation, base: bytes, updates: Updates, layout: ModelLayout = SMALL) -> bytes:
-    """Do a round as a leader does that knows of the rounds before it nothing but the base model's bytes."""
-    strategy = create_strategy(chosen, layout, lambda: parse_model(base, layout))
+def one_round(config: Aggregation, base: bytes, updates: Updates, layout: ModelLayout = SMALL) -> bytes:
+    """Run one round as an aggregator whose only knowledge of earlier rounds is the serialized base model."""
+    strategy = create_strategy(config, layout, lambda: parse_model(base, layout))
     for arrays, samples in updates:
         strategy.add(flatten_arrays(arrays), samples)
     return serialize_model(strategy.result(), layout)
@@ -38,7 +38,7 @@ def one_round(chosen: Aggregation, base: bytes, updates: Updates, layout: ModelL
 
 @dataclass
 class Reference:
-    """The papers' formulas in float64, for one tensor of numbers; its state stays in memory."""
+    """The papers' formulas in float64 for one tensor, with the optimizer state in memory."""
 
     settings: Aggregation
     model: NDArray[np.float64]
@@ -70,7 +70,7 @@ class Reference:
 
 
 def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
-    """Return updates of several rounds, with steps from large to small, so that second moments rise and sink."""
+    """Return updates for several rounds, with shrinking magnitudes so that second moments both rise and fall."""
     random = np.random.default_rng(1)
     return [
         [
@@ -85,7 +85,7 @@ def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
 
 
 @pytest.mark.parametrize(
-    "chosen",
+    "config",
     [
         settings("fedavgm"),
         settings("fedavgm", server_learning_rate=0.3, momentum=0.7),
@@ -96,18 +96,18 @@ def rounds_of(layout: ModelLayout, count: int) -> list[Updates]:
     ],
 )
 @pytest.mark.parametrize("layout", [SMALL, LARGE], ids=["small", "large"])
-def test_several_rounds_are_the_papers_formula(chosen: Aggregation, layout: ModelLayout) -> None:
+def test_server_optimizer_matches_reference_over_several_rounds(config: Aggregation, layout: ModelLayout) -> None:
     base = drawn(99, layout)
     content = serialize_model(base, layout)
-    references = {name: Reference(chosen, array.astype(np.float64)) for name, array in base.items()}
+    references = {name: Reference(config, array.astype(np.float64)) for name, array in base.items()}
     for updates in rounds_of(layout, 6):
-        content = one_round(chosen, content, updates, layout)
+        content = one_round(config, content, updates, layout)
         made = parse_model(content, layout)
         for name, reference in references.items():
             reference.round([arrays[name] for arrays, _ in updates], [samples for _, samples in updates])
             assert np.allclose(made[name], reference.model, rtol=1e-5, atol=1e-5)
             assert np.allclose(made[state_name("first", name)], reference.first, rtol=1e-5, atol=1e-5)
-            if chosen.strategy in ADAPTIVE:
+            if config.strategy in ADAPTIVE:
                 assert np.allclose(made[state_name("second", name)], reference.second, rtol=1e-4, atol=1e-9)
 
 
@@ -116,7 +116,7 @@ def test_several_rounds_are_the_papers_formula(chosen: Aggregation, layout: Mode
     updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=2, max_size=6),
     random=st.randoms(use_true_random=False),
 )
-def test_order_does_not_matter_bit_for_bit(name: str, updates: Updates, random: object) -> None:
+def test_server_optimizer_is_independent_of_update_order(name: str, updates: Updates, random: object) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     base = one_round(settings(name), serialize_model(drawn(0), SMALL), [(drawn(1), 5)])
@@ -124,7 +124,7 @@ def test_order_does_not_matter_bit_for_bit(name: str, updates: Updates, random: 
 
 
 @given(updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=4))
-def test_without_momentum_fedavgm_is_fedavg(updates: Updates) -> None:
+def test_fedavgm_without_momentum_equals_fedavg(updates: Updates) -> None:
     base = serialize_model(drawn(0), SMALL)
     made = parse_model(one_round(settings("fedavgm", momentum=0.0), base, updates), SMALL)
     mean = parse_model(one_round(settings("mean"), base, updates), SMALL)
@@ -132,7 +132,7 @@ def test_without_momentum_fedavgm_is_fedavg(updates: Updates) -> None:
 
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
-def test_where_nobody_moves_and_nothing_rolls_the_model_stands_still(name: str) -> None:
+def test_model_is_unchanged_with_zero_deltas_and_no_momentum(name: str) -> None:
     base = serialize_model(drawn(0), SMALL)
     made = parse_model(one_round(settings(name), base, [(drawn(0), 3), (drawn(0), 5)]), SMALL)
     assert all(np.array_equal(made[key], array) for key, array in drawn(0).items())
@@ -140,7 +140,7 @@ def test_where_nobody_moves_and_nothing_rolls_the_model_stands_still(name: str) 
 
 @pytest.mark.parametrize("name", ["fedavgm", *ADAPTIVE])
 @pytest.mark.parametrize("before", ["mean", "median", "fedavgm", "fedadam", "fedyogi"])
-def test_a_change_of_strategy_begins_anew_unless_the_state_means_the_same(name: str, before: str) -> None:
+def test_switching_strategy_resets_state_unless_compatible(name: str, before: str) -> None:
     updates = [(drawn(seed), 10) for seed in range(1, 4)]
     base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
     parsed = parse_model(base, SMALL)
@@ -150,7 +150,7 @@ def test_a_change_of_strategy_begins_anew_unless_the_state_means_the_same(name: 
 
 
 @pytest.mark.parametrize("before", SERVER_OPTIMIZERS)
-def test_a_strategy_without_state_drops_it(before: str) -> None:
+def test_stateless_strategy_drops_optimizer_state(before: str) -> None:
     updates = [(drawn(1), 10)]
     base = one_round(settings(before), serialize_model(drawn(0), SMALL), updates)
     assert one_round(settings("mean"), base, updates) == serialize_model(drawn(1), SMALL)
@@ -158,17 +158,17 @@ def test_a_strategy_without_state_drops_it(before: str) -> None:
 
 @pytest.mark.parametrize("name", SERVER_OPTIMIZERS)
 @given(data=st.data())
-def test_finite_numbers_make_a_finite_model_whatever_the_state(name: str, data: st.DataObject) -> None:
-    """The largest floats overflow as squares and sums; no infinity, no NaN and no warning comes of it."""
+def test_finite_inputs_give_finite_model_for_any_state(name: str, data: st.DataObject) -> None:
+    """Squares and sums of the largest floats overflow. That must produce no infinity, NaN or warning."""
     first, second = data.draw(models(FINITE)), data.draw(models(FINITE))
     base = {**data.draw(models(FINITE)), **{state_name("first", key): array for key, array in first.items()}}
     if name in ADAPTIVE:
         base |= {state_name("second", key): np.abs(array) for key, array in second.items()}
-    chosen = settings(name, server_learning_rate=1e9, momentum=0.999, tau=1e-9)
+    config = settings(name, server_learning_rate=1e9, momentum=0.999, tau=1e-9)
     updates = data.draw(st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=1, max_size=3))
     content = serialize_model(base, SMALL)
     for _ in range(3):
-        content = one_round(chosen, content, updates)
+        content = one_round(config, content, updates)
         made = parse_model(content, SMALL)
         assert all(is_finite(array) for array in made.values())
         assert name == "fedavgm" or all((made[state_name("second", key)] >= 0).all() for key in first)
@@ -178,8 +178,8 @@ def test_finite_numbers_make_a_finite_model_whatever_the_state(name: str, data: 
 @pytest.mark.parametrize(
     ("moment", "value"), [("first", np.nan), ("first", np.inf), ("second", np.nan), ("second", -1)]
 )
-def test_state_that_no_step_can_have_made_counts_as_none(name: str, moment: str, value: float) -> None:
-    """Else one leader that lies or errs would have spoilt the rounds of all that come after it."""
+def test_invalid_optimizer_state_is_reset(name: str, moment: str, value: float) -> None:
+    """Otherwise one faulty or Byzantine aggregator could corrupt all later rounds."""
     if name == "fedavgm" and moment == "second":
         return
     updates = [(drawn(1), 10)]
@@ -191,10 +191,10 @@ def test_state_that_no_step_can_have_made_counts_as_none(name: str, moment: str,
     assert one_round(settings(name), serialize_model(spoilt, SMALL), updates) == expected
 
 
-def test_the_defaults_are_the_papers() -> None:
+def test_default_hyperparameters_match_papers() -> None:
     assert [settings(name).effective_server_learning_rate for name in SERVER_OPTIMIZERS] == [1.0, 0.01, 0.01]
     assert settings("fedadam", server_learning_rate=0.5).effective_server_learning_rate == 0.5
     fresh: Arrays = parse_model(
         one_round(settings("fedyogi"), serialize_model(drawn(0), SMALL), [(drawn(0), 1)]), SMALL
     )
-    assert np.allclose(fresh[state_name("second", "scale")], 1e-6), "v begins at tau squared"
+    assert np.allclose(fresh[state_name("second", "scale")], 1e-6), "v is initialized to tau squared"

@@ -1,4 +1,4 @@
-"""A global model is the network alone or with a whole state; nothing else gets through, and an update has no state."""
+"""A global model holds the weights and either complete optimizer state or none. An update never holds state."""
 
 import json
 
@@ -23,7 +23,7 @@ FULL = serialize_model(MODELS[2], SMALL)
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_a_model_comes_back_with_its_state_as_the_library_writes_it(model: Arrays) -> None:
+def test_model_with_state_round_trips_and_matches_safetensors(model: Arrays) -> None:
     content = serialize_model(model, SMALL)
     parsed = parse_model(content, SMALL)
     assert {name: array.tobytes() for name, array in parsed.items()} == {
@@ -32,11 +32,11 @@ def test_a_model_comes_back_with_its_state_as_the_library_writes_it(model: Array
     assert content == safetensors.numpy.save(model)
 
 
-def test_a_model_without_state_has_the_bytes_that_it_always_had() -> None:
+def test_model_without_state_serializes_as_plain_weights() -> None:
     assert serialize_model(MODELS[0], SMALL) == serialize(MODELS[0], SMALL)
 
 
-def test_whether_there_is_a_state_and_which() -> None:
+def test_has_state_identifies_stored_moments() -> None:
     moments = [(), ("first",), ("first", "second")]
     found = [[has_state(model, each, SMALL) for each in moments] for model in MODELS]  # type: ignore[arg-type]
     assert np.array_equal(found, np.eye(3))
@@ -44,21 +44,21 @@ def test_whether_there_is_a_state_and_which() -> None:
 
 
 WRONG = {
-    "no network": moment("first", 1),
-    "the second moment alone": drawn(0) | moment("second", 1),
-    "an unknown moment": drawn(0) | moment("first", 1) | moment("third", 2),
-    "an unknown tensor": drawn(0) | {"more": np.zeros(3, np.float32)},
-    "a state of another network": drawn(0) | {f"aggregation.first/{name}": np.zeros(1, np.float32) for name in "abc"},
-    "half a state": drawn(0) | dict(list(moment("first", 1).items())[:2]),
-    "a moment and a half": drawn(0) | moment("first", 1) | dict(list(moment("second", 1).items())[:2]),
-    "a state and more": MODELS[2] | {"more": np.zeros(3, np.float32)},
-    "another shape": MODELS[1] | {"aggregation.first/a.bias": np.zeros(2, np.float32)},
-    "another type": MODELS[1] | {"aggregation.first/a.bias": np.zeros(3, np.float64)},
+    "no weights": moment("first", 1),
+    "only the second moment": drawn(0) | moment("second", 1),
+    "unknown moment": drawn(0) | moment("first", 1) | moment("third", 2),
+    "unknown tensor": drawn(0) | {"more": np.zeros(3, np.float32)},
+    "state of another network": drawn(0) | {f"aggregation.first/{name}": np.zeros(1, np.float32) for name in "abc"},
+    "partial first moment": drawn(0) | dict(list(moment("first", 1).items())[:2]),
+    "partial second moment": drawn(0) | moment("first", 1) | dict(list(moment("second", 1).items())[:2]),
+    "state and extra tensor": MODELS[2] | {"more": np.zeros(3, np.float32)},
+    "wrong shape": MODELS[1] | {"aggregation.first/a.bias": np.zeros(2, np.float32)},
+    "wrong dtype": MODELS[1] | {"aggregation.first/a.bias": np.zeros(3, np.float64)},
 }
 
 
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG)
-def test_all_else_is_refused_and_can_not_be_written(wrong: Arrays) -> None:
+def test_invalid_state_can_be_neither_parsed_nor_serialized(wrong: Arrays) -> None:
     with pytest.raises(RemoteError):
         parse_model(safetensors.numpy.save(wrong), SMALL)
     with pytest.raises((ValueError, KeyError)):
@@ -66,13 +66,13 @@ def test_all_else_is_refused_and_can_not_be_written(wrong: Arrays) -> None:
 
 
 @pytest.mark.parametrize("model", MODELS[1:])
-def test_an_update_with_state_is_refused(model: Arrays) -> None:
+def test_parse_update_rejects_optimizer_state(model: Arrays) -> None:
     parse_update(serialize_model(MODELS[0], SMALL), SMALL)
     with pytest.raises(RemoteError, match="tensors, and 3 are expected"):
         parse_update(serialize_model(model, SMALL), SMALL)
 
 
-def test_a_header_longer_than_any_state_needs_is_refused_unread() -> None:
+def test_oversized_header_is_rejected_before_parsing() -> None:
     length = int.from_bytes(FULL[:8], "little")
     names = {f"aggregation.first/{number}": json.loads(FULL[8 : 8 + length])["scale"] for number in range(1000)}
     text = json.dumps(names).encode()
@@ -81,13 +81,13 @@ def test_a_header_longer_than_any_state_needs_is_refused_unread() -> None:
 
 
 @pytest.mark.parametrize("length", range(0, len(FULL), 7))
-def test_every_cut_is_refused(length: int) -> None:
+def test_truncated_model_with_state_is_rejected(length: int) -> None:
     with pytest.raises(RemoteError):
         parse_model(FULL[:length], SMALL)
 
 
 @given(st.integers(0, len(FULL) - 1), st.integers(1, 255))
-def test_what_passes_with_a_changed_byte_has_the_known_names_and_the_librarys_values(place: int, change: int) -> None:
+def test_corrupted_model_is_rejected_or_matches_safetensors(place: int, change: int) -> None:
     content = bytearray(FULL)
     content[place] ^= change
     try:

@@ -1,4 +1,4 @@
-"""Each robust strategy equals its definition, written down in the plainest way, and bears the attackers it promises."""
+"""Each robust strategy matches a naive reference implementation, and tolerates the stated number of attackers."""
 
 from collections.abc import Sequence
 
@@ -20,11 +20,11 @@ Matrix = NDArray[np.float64]
 """One model in each row."""
 
 LARGE: ModelLayout = (TensorLayout("a", "F32", (300, 1001)), TensorLayout("b", "F32", (33_000,)))
-"""Of several chunks, the last of which is not full."""
+"""A layout that spans several chunks, with a partial last chunk."""
 
 WEIGHTS = st.floats(-100, 100, width=32)
 WHOLE = st.integers(-10_000, 10_000).map(float)
-"""With these all distances are exact."""
+"""Integer values, for which all distances are exact."""
 LARGEST = float(np.finfo(np.float32).max)
 FAR = st.builds(lambda value, sign: value * sign, st.floats(1024, LARGEST, width=32), st.sampled_from([1.0, -1.0]))
 HOSTILE = st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=2, max_size=2)
@@ -36,7 +36,7 @@ def flat(models: Sequence[Arrays]) -> Matrix:
 
 
 def reference(name: str, updates: Updates, attackers: int, base: Arrays) -> Matrix:
-    """The definitions, with NumPy's own functions on float64."""
+    """Compute the strategy from its definition, with NumPy in float64."""
     values, samples = flat([arrays for arrays, _ in updates]), np.array([count for _, count in updates])
     match name:
         case "median":
@@ -61,7 +61,7 @@ def krum_scores(values: Matrix, attackers: int) -> Matrix:
 
 
 def close(made: Arrays, expected: Matrix, largest: float) -> bool:
-    """Whether it is as expected, but for the rounding of float32 numbers as large as the largest that took part."""
+    """Return whether the result is as expected, within float32 rounding at the magnitude of the largest input."""
     return bool(np.allclose(flat([made])[0], expected, rtol=1e-6, atol=1e-6 * largest))
 
 
@@ -71,7 +71,7 @@ def close(made: Arrays, expected: Matrix, largest: float) -> bool:
     attackers=st.integers(1, 2),
     base=models(WEIGHTS),
 )
-def test_the_result_is_the_definition(name: str, updates: Updates, attackers: int, base: Arrays) -> None:
+def test_robust_strategy_matches_reference(name: str, updates: Updates, attackers: int, base: Arrays) -> None:
     made = result(name, updates, attackers, base)
     largest = float(np.abs(flat([base, *(arrays for arrays, _ in updates)])).max())
     assert close(made, reference(name, updates, attackers, base), largest)
@@ -81,17 +81,17 @@ def test_the_result_is_the_definition(name: str, updates: Updates, attackers: in
     updates=st.lists(st.tuples(models(WHOLE), st.integers(1, 10**6)), min_size=7, max_size=9),
     attackers=st.integers(1, 2),
 )
-def test_krum_takes_the_updates_of_the_least_scores(updates: Updates, attackers: int) -> None:
+def test_krum_averages_updates_with_lowest_scores(updates: Updates, attackers: int) -> None:
     values = flat([arrays for arrays, _ in updates])
     scores, chosen = np.sort(krum_scores(values, attackers)), len(updates) - attackers - 2
-    assume(scores[chosen - 1] < scores[chosen])  # else which one is taken is not defined
+    assume(scores[chosen - 1] < scores[chosen])  # with a tie, the selection is undefined
     expected = reference("krum", updates, attackers, {})
     assert close(result("krum", updates, attackers), expected, float(np.abs(values).max()))
 
 
 @pytest.mark.parametrize("name", ROBUST)
 @pytest.mark.parametrize("count", [5, 6])
-def test_models_of_several_chunks(name: str, count: int) -> None:
+def test_robust_strategy_matches_reference_on_multi_chunk_model(name: str, count: int) -> None:
     updates, base = [(drawn(seed, LARGE), 10 * seed) for seed in range(1, count + 1)], drawn(0, LARGE)
     made = create_strategy(Aggregation(name), LARGE, lambda: base)  # type: ignore[arg-type]
     for arrays, samples in updates:
@@ -104,7 +104,7 @@ def test_models_of_several_chunks(name: str, count: int) -> None:
     attackers=st.integers(1, 3),
     data=st.data(),
 )
-def test_hostile_updates_never_move_a_number_out_of_the_honest_range(
+def test_median_and_trimmed_mean_stay_in_honest_range_under_attack(
     name: str, attackers: int, data: st.DataObject
 ) -> None:
     honest = data.draw(st.lists(models(FINITE), min_size=attackers + 1, max_size=attackers + 4))
@@ -115,7 +115,7 @@ def test_hostile_updates_never_move_a_number_out_of_the_honest_range(
 
 
 @given(attackers=st.integers(1, 3), seed=st.integers(0, 1000), agree=st.booleans(), data=st.data())
-def test_krum_takes_none_of_the_far_ones_even_if_they_agree(
+def test_krum_excludes_outliers_even_if_they_collude(
     attackers: int, seed: int, agree: bool, data: st.DataObject
 ) -> None:
     honest = [drawn(seed + number) for number in range(attackers + 3)]
@@ -128,9 +128,7 @@ def test_krum_takes_none_of_the_far_ones_even_if_they_agree(
 
 
 @given(hostile=HOSTILE, seed=st.integers(0, 1000), more=st.integers(0, 3))
-def test_clipping_moves_the_base_no_further_than_the_furthest_honest_update(
-    hostile: Updates, seed: int, more: int
-) -> None:
+def test_norm_clipping_bounds_step_by_largest_honest_norm(hostile: Updates, seed: int, more: int) -> None:
     base = drawn(seed)
     honest = [{name: base[name] + drawn(seed + i)[name] for name in base} for i in range(1, 4 + more)]
     start = flat([base])[0]
@@ -141,23 +139,23 @@ def test_clipping_moves_the_base_no_further_than_the_furthest_honest_update(
 
 
 @given(hostile=HOSTILE, base=models(FINITE))
-def test_where_the_honest_stand_still_clipping_stands_still(hostile: Updates, base: Arrays) -> None:
+def test_norm_clipping_keeps_base_when_honest_deltas_are_zero(hostile: Updates, base: Arrays) -> None:
     made = result("norm-clipping", [*[(base, 100)] * 3, *hostile], 2, base)
     assert all(np.array_equal(made[name], base[name]) for name in base)
 
 
-def test_the_share_of_hostile_updates_under_clipping_is_bounded_by_the_median_count() -> None:
+def test_norm_clipping_caps_attacker_weight_at_median_sample_count() -> None:
     base = {name: np.zeros_like(array) for name, array in drawn(0).items()}
     step = {name: np.ones_like(array) for name, array in base.items()}
     hostile = {name: np.full_like(array, -1e30) for name, array in base.items()}
     equal = result("norm-clipping", [(step, 100)] * 4 + [(hostile, MAX_SAMPLES)], 1, base)
-    assert np.allclose(flat([equal]), (4 - 1) / 5), "of five equal shards one has a fifth"
+    assert np.allclose(flat([equal]), (4 - 1) / 5), "with five equal shards, the attacker's weight is one fifth"
     skewed = result("norm-clipping", [(step, 1), (step, 1), (step, 100), (step, 100), (hostile, MAX_SAMPLES)], 1, base)
-    assert np.allclose(flat([skewed]), (202 - 100) / 302), "a third at the very most"
+    assert np.allclose(flat([skewed]), (202 - 100) / 302), "the attacker's weight is at most one third"
 
 
 @pytest.mark.parametrize("name", ["mean", *ROBUST])
-def test_a_sign_flipped_update_turns_only_the_mean_around(name: str) -> None:
+def test_sign_flipping_attack_reverses_only_fedavg(name: str) -> None:
     base, direction = drawn(0), drawn(1)
     honest = [{key: base[key] + direction[key] + 0.1 * drawn(seed)[key] for key in base} for seed in range(2, 6)]
     flipped = {key: base[key] - 10 * direction[key] for key in base}
@@ -167,7 +165,7 @@ def test_a_sign_flipped_update_turns_only_the_mean_around(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["median", "trimmed-mean", "norm-clipping"])
-def test_the_largest_floats_have_a_mean(name: str) -> None:
+def test_largest_floats_aggregate_to_finite_model(name: str) -> None:
     largest = {key: np.full_like(array, LARGEST) for key, array in drawn(0).items()}
     lowest = {key: -array for key, array in largest.items()}
     for updates in ([largest] * 4, [largest, largest, lowest, lowest]):

@@ -1,4 +1,4 @@
-"""A model's bytes: equal to the library's, and nothing but a model gets through."""
+"""Model serialization matches the safetensors library, and parsing rejects everything but a valid model."""
 
 import json
 from collections.abc import Callable
@@ -20,7 +20,7 @@ GOOD = serialize(drawn(0), SMALL)
 
 
 def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: bytes = b"") -> bytes:
-    """Return the good model with a changed header, unpadded: the library allows any length."""
+    """Return the valid model with a modified, unpadded header; the library allows any header length."""
     length = int.from_bytes(GOOD[:8], "little")
     header = json.loads(GOOD[8 : 8 + length])
     change(header)
@@ -29,7 +29,7 @@ def with_header(change: Callable[[dict[str, dict[str, object]]], object], tail: 
 
 
 @given(models(FLOATS))
-def test_parse_gives_back_what_was_serialised(model: dict[str, np.ndarray]) -> None:
+def test_serialize_and_parse_round_trip(model: dict[str, np.ndarray]) -> None:
     parsed = parse(serialize(model, SMALL), SMALL)
     assert parsed.keys() == model.keys()
     assert all(parsed[name].tobytes() == model[name].tobytes() for name in model)
@@ -37,17 +37,17 @@ def test_parse_gives_back_what_was_serialised(model: dict[str, np.ndarray]) -> N
 
 
 @given(models(FLOATS))
-def test_the_bytes_are_those_of_the_library(model: dict[str, np.ndarray]) -> None:
+def test_serialize_matches_safetensors_library(model: dict[str, np.ndarray]) -> None:
     assert serialize(model, SMALL) == safetensors.numpy.save(model)
 
 
-def test_bytes_do_not_depend_on_the_order_or_the_strides_of_the_arrays() -> None:
+def test_serialize_is_independent_of_array_order_and_strides() -> None:
     model = drawn(1)
     turned = {name: np.array(model[name], order="F") for name in reversed(model)}
     assert serialize(turned, SMALL) == serialize(model, SMALL)
 
 
-def test_parsing_copies_nothing_and_can_not_change_the_bytes() -> None:
+def test_parse_returns_read_only_views_without_copying() -> None:
     parsed = parse(memoryview(GOOD), SMALL)
     assert all(np.shares_memory(array, np.frombuffer(GOOD, np.uint8)) for array in parsed.values())
     assert not any(array.flags.writeable for array in parsed.values())
@@ -56,12 +56,12 @@ def test_parsing_copies_nothing_and_can_not_change_the_bytes() -> None:
 @pytest.mark.parametrize(
     "wrong", [{}, drawn(0) | {"a.bias": np.zeros(3)}, drawn(0) | {"a.bias": np.zeros(2, np.float32)}]
 )
-def test_serialise_refuses_other_arrays(wrong: dict[str, np.ndarray]) -> None:
+def test_serialize_rejects_arrays_that_do_not_match_layout(wrong: dict[str, np.ndarray]) -> None:
     with pytest.raises(ValueError, match="layout"):
         serialize(wrong, SMALL)
 
 
-def test_metadata_and_another_order_of_tensors_are_legal() -> None:
+def test_parse_accepts_metadata_and_reordered_tensors() -> None:
     def change(header: dict[str, dict[str, object]]) -> None:
         header["__metadata__"] = {"format": "pt"}
         header["a.bias"] = header.pop("a.bias")
@@ -79,7 +79,7 @@ def test_metadata_and_another_order_of_tensors_are_legal() -> None:
         ((4).to_bytes(8, "little") + b"nope" * 9, "can't be read"),
         ((2).to_bytes(8, "little") + b"{}", "lacks the tensor a.bias"),
         ((8 + 8000).to_bytes(8, "little") + b" " * 8008, "length is wrong"),
-        (GOOD[:-1], "cut short"),
+        (GOOD[:-1], "truncated"),
         (GOOD + b"\0", "bytes after its last tensor"),
         (with_header(lambda header: header.pop("scale")), "lacks the tensor scale"),
         (with_header(lambda header: header.update(more=header["scale"])), "4 tensors, and 3"),
@@ -91,23 +91,23 @@ def test_metadata_and_another_order_of_tensors_are_legal() -> None:
             with_header(lambda header: header["scale"].update(data_offsets=[40, 44]), b"\0" * 4),
             "overlap or leave a gap",
         ),
-        (with_header(lambda header: header["scale"].update(data_offsets=[36, 44]), b"\0" * 4), "not as many bytes"),
-        (with_header(lambda header: header["scale"].update(data_offsets=[40, 36])), "not as many bytes"),
+        (with_header(lambda header: header["scale"].update(data_offsets=[36, 44]), b"\0" * 4), "match its shape"),
+        (with_header(lambda header: header["scale"].update(data_offsets=[40, 36])), "match its shape"),
     ],
 )
-def test_what_is_no_model_of_the_layout_is_refused_with_its_reason(content: bytes, reason: str) -> None:
+def test_parse_rejects_malformed_model_with_reason(content: bytes, reason: str) -> None:
     with pytest.raises(RemoteError, match=reason):
         parse(content, SMALL)
 
 
 @pytest.mark.parametrize("length", range(len(GOOD)))
-def test_every_cut_is_refused(length: int) -> None:
+def test_parse_rejects_truncated_model(length: int) -> None:
     with pytest.raises(RemoteError):
         parse(GOOD[:length], SMALL)
 
 
 @given(st.integers(0, len(GOOD) - 1), st.integers(1, 255))
-def test_what_passes_with_a_changed_byte_is_what_the_library_reads(place: int, change: int) -> None:
+def test_corrupted_model_is_rejected_or_matches_safetensors(place: int, change: int) -> None:
     content = bytearray(GOOD)
     content[place] ^= change
     try:
@@ -121,13 +121,13 @@ def test_what_passes_with_a_changed_byte_is_what_the_library_reads(place: int, c
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_refused_and_raise_nothing_else(content: bytes) -> None:
+def test_random_bytes_raise_only_remote_error(content: bytes) -> None:
     with pytest.raises(RemoteError):
         parse(content, SMALL)
 
 
 @given(st.binary(max_size=100))
-def test_any_header_is_refused_where_the_library_refuses_it(header: bytes) -> None:
+def test_parse_rejects_every_header_that_safetensors_rejects(header: bytes) -> None:
     content = len(header).to_bytes(8, "little") + header
     layout = (TensorLayout("", "F32", (0,)),)
     try:
@@ -137,4 +137,4 @@ def test_any_header_is_refused_where_the_library_refuses_it(header: bytes) -> No
     try:
         safetensors.numpy.load(content)
     except SafetensorError as error:
-        pytest.fail(f"the library refuses it: {error}")
+        pytest.fail(f"the library rejects it: {error}")

@@ -1,4 +1,4 @@
-"""What holds for every strategy, whatever finite numbers and counts the updates bring."""
+"""Properties of every aggregation strategy, for any finite weights and sample counts."""
 
 import itertools
 from typing import get_args
@@ -40,7 +40,7 @@ def least(name: str, attackers: int = 1) -> int:
     return Aggregation(name, attackers).min_updates  # type: ignore[arg-type]
 
 
-def test_every_name_of_the_configuration_has_a_strategy() -> None:
+def test_every_configurable_strategy_name_has_implementation() -> None:
     assert [type(strategy(name)).__name__ for name in NAMES] == [
         "FedAvg",
         "Median",
@@ -56,8 +56,8 @@ def test_every_name_of_the_configuration_has_a_strategy() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 @given(updates=st.lists(st.tuples(models(FINITE), COUNTS), min_size=5, max_size=8), base=models(FINITE))
-def test_what_can_be_sent_gives_a_model_that_can_be_sent(name: str, updates: Updates, base: Arrays) -> None:
-    """Also the largest floats, denormals and negative zeros, with any counts: no infinity, no NaN, no warning."""
+def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, base: Arrays) -> None:
+    """Includes the largest floats, denormals and negative zeros, with any counts: no infinity, NaN or warning."""
     for arrays, samples in updates:
         check_samples(samples)
         parse_update(serialize(arrays, SMALL), SMALL)
@@ -73,47 +73,49 @@ def test_what_can_be_sent_gives_a_model_that_can_be_sent(name: str, updates: Upd
     base=models(FINITE),
     random=st.randoms(use_true_random=False),
 )
-def test_order_does_not_matter_bit_for_bit(name: str, updates: Updates, base: Arrays, random: object) -> None:
+def test_robust_strategy_is_independent_of_update_order(
+    name: str, updates: Updates, base: Arrays, random: object
+) -> None:
     shuffled = list(updates)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     assert serialize(result(name, shuffled, base=base), SMALL) == serialize(result(name, updates, base=base), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_order_does_not_matter_between_zero_and_negative_zero(name: str) -> None:
+def test_result_is_order_independent_with_signed_zeros(name: str) -> None:
     zeros = [({name: np.full_like(a, sign) for name, a in drawn(0).items()}, 10) for sign in (0.0, 0.0, -0.0, -0.0, 1)]
     made = {serialize_model(result(name, list(order)), SMALL) for order in itertools.permutations(zeros)}
     assert len(made) == 1
 
 
-def test_order_does_not_matter_among_equal_scores() -> None:
+def test_krum_is_order_independent_with_tied_scores() -> None:
     steps = [({name: np.full_like(a, step) for name, a in drawn(0).items()}, 10) for step in range(5)]
     made = {serialize(result("krum", list(order)), SMALL) for order in itertools.permutations(steps)}
-    assert len(made) == 1, "1, 2 and 3 are all as near to two others, and two of them are taken"
+    assert len(made) == 1, "1, 2 and 3 have equal scores, and two of them are selected"
 
 
 @pytest.mark.parametrize("name", ["mean", *ROBUST])
 @given(model=models(FINITE), counts=st.lists(COUNTS, min_size=5, max_size=7), base=models(FINITE))
-def test_of_equal_updates_the_result_is_that_update(name: str, model: Arrays, counts: list[int], base: Arrays) -> None:
+def test_identical_updates_aggregate_to_that_update(name: str, model: Arrays, counts: list[int], base: Arrays) -> None:
     made = result(name, [(model, samples) for samples in counts], base=base)
     assert all(np.array_equal(made[key], model[key]) for key in model)
 
 
 @pytest.mark.parametrize("name", ["median", "trimmed-mean", "krum"])
-def test_a_sample_count_buys_no_weight(name: str) -> None:
+def test_unweighted_strategy_ignores_sample_counts(name: str) -> None:
     modest = [(drawn(seed), 10) for seed in range(5)]
     absurd = [(drawn(0), MAX_SAMPLES), *modest[1:]]
     assert serialize(result(name, absurd), SMALL) == serialize(result(name, modest), SMALL)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_arrays_are_left_alone_and_another_model_is_refused(name: str) -> None:
+def test_strategy_leaves_inputs_unchanged_and_rejects_invalid_updates(name: str) -> None:
     updates = [(drawn(seed), 10) for seed in range(5)]
     made = strategy(name)
     for arrays, samples in updates:
         made.add(flatten_arrays(arrays), samples)
     for wrong in ({}, drawn(9) | {"scale": np.zeros(2, np.float32)}):
-        with pytest.raises(ValueError, match="missing or has not"):
+        with pytest.raises(ValueError, match=r"tensor \S+ is missing"):
             made.add(flatten_arrays(wrong), 10)
     with pytest.raises(ValueError, match="has no weight"):
         made.add(flatten_arrays(drawn(9)), 0)
@@ -125,27 +127,27 @@ def test_arrays_are_left_alone_and_another_model_is_refused(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("attackers", [1, 2])
-def test_with_too_few_updates_there_is_no_result(name: str, attackers: int) -> None:
+def test_result_raises_with_too_few_updates(name: str, attackers: int) -> None:
     enough = [(drawn(seed), 10) for seed in range(least(name, attackers))]
     result(name, enough, attackers)
-    with pytest.raises(ValueError, match=r"no update was added|updates were added, and this strategy needs"):
+    with pytest.raises(ValueError, match=r"no update|strategy needs"):
         result(name, enough[1:], attackers)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_only_float32_is_taken(name: str) -> None:
+def test_strategy_rejects_non_float32_layout(name: str) -> None:
     with pytest.raises(ValueError, match="only F32"):
         create_strategy(Aggregation(name), (TensorLayout("steps", "I64", (1,)),), dict)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_no_network_may_use_the_names_of_state(name: str) -> None:
-    with pytest.raises(ValueError, match=r"begin with aggregation\. are for a strategy's state"):
+def test_strategy_rejects_tensor_names_reserved_for_optimizer_state(name: str) -> None:
+    with pytest.raises(ValueError, match=r"aggregation\. is reserved"):
         create_strategy(Aggregation(name), (TensorLayout("aggregation.first/w", "F32", (1,)),), dict)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_only_those_that_need_the_base_ask_for_it(name: str) -> None:
+def test_only_strategies_that_need_base_model_load_it(name: str) -> None:
     asked: list[str] = []
 
     def base() -> Arrays:
@@ -156,7 +158,7 @@ def test_only_those_that_need_the_base_ask_for_it(name: str) -> None:
     assert asked == ([name] if name in ("norm-clipping", *SERVER_OPTIMIZERS) else [])
 
 
-def test_norm_clipping_takes_a_base_with_another_strategys_state() -> None:
+def test_norm_clipping_ignores_optimizer_state_in_base_model() -> None:
     updates = [(drawn(seed), 10) for seed in range(1, 4)]
     with_state = result("fedadam", [(drawn(9), 10)])
     bare = {tensor.name: with_state[tensor.name] for tensor in SMALL}

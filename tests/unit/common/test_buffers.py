@@ -1,4 +1,4 @@
-"""Encoding in parts: the bytes of plain encoding, and nothing large is copied."""
+"""``encode_parts`` produces the same bytes as plain encoding, without copying large fields."""
 
 import msgspec
 import pytest
@@ -23,12 +23,12 @@ DIGEST: Digest = "sha256:" + "0" * 64
 
 
 @given(mesh | to_leader | to_participant)
-def test_the_parts_are_what_the_message_is_encoded_as(message: MeshMessage | Update | ModelReply) -> None:
+def test_joined_parts_equal_plain_encoding(message: MeshMessage | Update | ModelReply) -> None:
     assert b"".join(encode_parts(message)) == encode(message)
 
 
 @pytest.mark.parametrize("length", [0, 1, 2**8 - 1, 2**8, 2**16 - 1, 2**16, 2**24])
-def test_what_is_large_is_a_part_of_its_own_and_not_copied(length: int) -> None:
+def test_large_field_is_separate_part_and_not_copied(length: int) -> None:
     large = memoryview(bytes(length))
     update = Update(bytes(16), bytes(32), bytes(256), 1, DIGEST, 5, b"counts", bytes(256), bytes(32), "float32", large)
     for message in (
@@ -44,7 +44,7 @@ def test_what_is_large_is_a_part_of_its_own_and_not_copied(length: int) -> None:
         assert b"".join([head, rest]) == encode(message)
 
 
-def test_what_comes_is_a_view_into_the_bytes_that_came() -> None:
+def test_decoded_large_field_is_view_of_input_buffer() -> None:
     content = bytearray(encode(EnvelopeMessage(memoryview(b"envelope"))))
     message = decode_mesh(content)
     assert isinstance(message, EnvelopeMessage)
@@ -52,6 +52,6 @@ def test_what_comes_is_a_view_into_the_bytes_that_came() -> None:
     assert bytes(message.envelope) == b"ENVELOPE"
 
 
-def test_a_structure_without_a_large_field_is_one_part() -> None:
+def test_struct_without_large_field_is_one_part() -> None:
     metrics = Metrics(0.5, 1.0, 10)
     assert encode_parts(metrics) == (msgspec.msgpack.encode(metrics),)

@@ -1,4 +1,4 @@
-"""Windows of the week: what they mean, and what is refused."""
+"""Parsing and evaluation of weekly training windows."""
 
 import pytest
 
@@ -25,13 +25,13 @@ def at(text: str) -> int:
         ("00:00-24:00", ["Mon 00:00", "Sun 23:59"], []),
     ],
 )
-def test_a_window(window: str, inside: list[str], outside: list[str]) -> None:
+def test_window_is_open_only_within_its_hours(window: str, inside: list[str], outside: list[str]) -> None:
     hours = Hours((window,))
     assert [text for text in inside if not hours.is_open(at(text))] == []
     assert [text for text in outside if hours.is_open(at(text))] == []
 
 
-def test_no_window_is_always_and_several_are_each_of_them() -> None:
+def test_no_windows_means_always_open_and_several_mean_union() -> None:
     assert all(Hours(()).is_open(minute) for minute in range(MINUTES_PER_WEEK))
     hours = Hours(("22:00-06:00", "Sat-Sun 00:00-24:00"))
     assert [hours.is_open(at(text)) for text in ("Fri 12:00", "Sat 12:00", "Mon 05:00", "Mon 06:00")] == [
@@ -39,7 +39,7 @@ def test_no_window_is_always_and_several_are_each_of_them() -> None:
     ]
 
 
-def test_when_it_opens_is_the_first_minute_that_is_open() -> None:
+def test_opens_in_returns_minutes_until_first_open_minute() -> None:
     hours = Hours(("Mon-Fri 22:15-06:00", "Sun 09:00-10:00"))
     for minute in range(0, MINUTES_PER_WEEK, 7):
         if not hours.is_open(minute):
@@ -48,7 +48,7 @@ def test_when_it_opens_is_the_first_minute_that_is_open() -> None:
             assert not any(hours.is_open((minute + step) % MINUTES_PER_WEEK) for step in range(wait))
 
 
-def test_the_next_window_in_words() -> None:
+def test_start_time_includes_weekday_only_if_a_day_or_more_away() -> None:
     assert format_start_time(at("Mon 12:00"), 600) == "22:00"
     assert format_start_time(at("Sun 23:00"), 90) == "00:30"
     assert format_start_time(at("Mon 12:00"), MINUTES_PER_DAY) == "Tue 12:00"
@@ -63,11 +63,11 @@ def test_the_next_window_in_words() -> None:
         "22:00-06:00\n",
     ],
 )
-def test_what_is_no_window_is_refused_with_what_is(text: str) -> None:
+def test_malformed_window_is_rejected_with_example(text: str) -> None:
     with pytest.raises(ValueError, match='must look like "22:00-06:00"'):
         Hours(("08:00-09:00", text))
 
 
-def test_a_window_that_ends_when_it_begins_is_refused() -> None:
-    with pytest.raises(ValueError, match='the whole day is "00:00-24:00"'):
+def test_window_with_equal_start_and_end_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r'whole day.*"00:00-24:00"'):
         Hours(("06:00-06:00",))

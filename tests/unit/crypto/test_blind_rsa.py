@@ -31,7 +31,7 @@ def _key_of(vector: dict[str, str]) -> rsa.RSAPrivateKey:
     return numbers.private_key()
 
 
-def test_the_vector_of_the_rfc() -> None:
+def test_blind_signature_matches_rfc_9474_vector() -> None:
     vector = _vector()
     key = _key_of(vector)
     n, size = key.public_key().public_numbers().n, 512
@@ -45,7 +45,7 @@ def test_the_vector_of_the_rfc() -> None:
     assert blind_rsa.finalize(message, signature, factor, key.public_key()).hex() == vector["signature"]
 
 
-def test_a_signature_is_one_of_rsassa_pss_for_every_size_of_key() -> None:
+def test_finalized_signature_verifies_as_rsassa_pss_for_each_key_size() -> None:
     for bits in (2048, 2049, 2055, 3072):  # also where the encoded message is a byte shorter than the modulus
         key = rsa.generate_private_key(65537, bits)
         factor = secrets.token_bytes(-(-bits // 8) + blind_rsa.FACTOR_MARGIN_BYTES)
@@ -54,12 +54,12 @@ def test_a_signature_is_one_of_rsassa_pss_for_every_size_of_key() -> None:
         blind_rsa.verify(MESSAGE, blind_rsa.finalize(MESSAGE, signature, factor, key.public_key()), key.public_key())
 
 
-def test_another_answer_is_refused() -> None:
+def test_finalize_rejects_invalid_blind_signature() -> None:
     blinded = blind_rsa.blind(MESSAGE, SALT, FACTOR, PUBLIC)
     signature = blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
     wrong = bytes([signature[0] ^ 1]) + signature[1:]
     for answer in (wrong, bytes(256), b"\xff" * 256):
-        with pytest.raises(RemoteError, match="not the leader's of this round"):
+        with pytest.raises(RemoteError, match="signature is not valid"):
             blind_rsa.finalize(MESSAGE, answer, FACTOR, PUBLIC)
 
 
@@ -68,19 +68,19 @@ def test_another_answer_is_refused() -> None:
     [0, 1, PUBLIC.public_numbers().n - 1, PUBLIC.public_numbers().n, 2**2048 - 1],
     ids=["0", "1", "n - 1", "n", "all bits"],
 )
-def test_what_blinding_can_t_give_is_not_signed(number: int) -> None:
+def test_signer_rejects_trivial_or_out_of_range_blinded_message(number: int) -> None:
     with pytest.raises(RemoteError, match="not a blinded message"):
         blind_rsa.blind_sign(number.to_bytes(256, "big"), KEY, secrets.token_bytes)
 
 
-def test_nor_what_is_of_another_length_or_a_factor_of_the_modulus() -> None:
+def test_signer_rejects_wrong_length_or_message_not_coprime_to_modulus() -> None:
     for blinded in (b"", bytes(255), b"\x02" * 257, (3 * KEY.private_numbers().p).to_bytes(256, "big")):
         with pytest.raises(RemoteError, match="not a blinded message"):
             blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
 
 
-def test_any_token_could_be_any_member_s() -> None:
-    """What the signer sees and the token are linked by a factor that exists for each pair, so they prove no link."""
+def test_tokens_are_unlinkable_to_blinded_messages() -> None:
+    """Some blinding factor links every blinded message to every token, so the signer can't tell which pair is real."""
     public = PUBLIC.public_numbers()
     seen, tokens = [], []
     for member in range(4):

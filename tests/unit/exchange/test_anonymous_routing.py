@@ -1,4 +1,4 @@
-"""Stems: who delivers says nothing about where an envelope began."""
+"""Anonymous routing (Crowds): the relay that delivers an envelope reveals nothing about its origin."""
 
 import random
 from collections import Counter
@@ -11,7 +11,7 @@ RELAYS = frozenset({"node1", "node2", "node3", "node4"})
 
 
 def walk(origin: str, seed: int, relays: frozenset[str] = RELAYS) -> list[str]:
-    """Return the nodes of one envelope's way, its author first and the one that delivers last."""
+    """Return one envelope's route, from its author to the node that delivers it."""
     source = random.Random(seed)
     stems = {name: CrowdsRouter(name, source) for name in relays | {origin}}
     way = [origin]
@@ -27,7 +27,7 @@ def walk(origin: str, seed: int, relays: frozenset[str] = RELAYS) -> list[str]:
     return way
 
 
-def test_each_relay_delivers_as_often_as_any_other_wherever_it_began() -> None:
+def test_exit_relay_is_uniform_for_any_origin() -> None:
     count = 4000
     for origin in ("node1", "node3"):
         delivered = Counter(walk(origin, seed)[-1] for seed in range(count))
@@ -36,23 +36,23 @@ def test_each_relay_delivers_as_often_as_any_other_wherever_it_began() -> None:
         assert all(abs(times - count / 4) < 4 * (count * 0.25 * 0.75) ** 0.5 for times in delivered.values())
 
 
-def test_a_stem_costs_two_hops_of_which_some_stay_where_they_are() -> None:
+def test_route_averages_two_hops_including_local_ones() -> None:
     count = 4000
     sends = sum(len(walk("node1", seed)) - 1 for seed in range(count))
     assert sends / count == pytest.approx(2 - 2 / len(RELAYS), rel=0.05)
 
 
-def test_a_node_that_is_alone_with_the_leader_delivers_itself() -> None:
+def test_only_relay_delivers_directly_to_leader() -> None:
     assert CrowdsRouter("node1", random.Random(1)).first_hop({"node1"}) == DeliverToLeader()
 
 
-def test_an_author_that_is_no_relay_is_one_all_the_same() -> None:
-    # A member whose vote is not committed yet: it may deliver its own, as the others may deliver theirs.
+def test_update_from_non_voter_can_exit_at_any_relay() -> None:
+    # A member that is not a voter yet may deliver its own update, like any other member.
     delivered = Counter(walk("node9", seed)[-1] for seed in range(1000))
     assert delivered.keys() >= RELAYS
 
 
-def test_what_is_repeated_again_and_again_goes_nowhere() -> None:
+def test_repeated_envelope_is_dropped_after_max_visits() -> None:
     stem = CrowdsRouter("node1", random.Random(1))
     steps = [stem.next_hop(b"same", RELAYS) for _ in range(MAX_VISITS + 3)]
     assert None not in steps[:MAX_VISITS]
@@ -60,7 +60,7 @@ def test_what_is_repeated_again_and_again_goes_nowhere() -> None:
     assert stem.next_hop(b"another", RELAYS) is not None
 
 
-def test_memory_is_bounded() -> None:
+def test_router_memory_is_bounded() -> None:
     stem = CrowdsRouter("node1", random.Random(1))
     for number in range(10_000):
         stem.next_hop(number.to_bytes(4, "big"), RELAYS)

@@ -1,4 +1,4 @@
-"""Mint and wallet: one token for each member, the same after a restart, and good in its round only."""
+"""Blind tokens: one per member and round, unchanged after a restart, and valid only in that round."""
 
 import secrets
 
@@ -17,41 +17,41 @@ def _token(mint: TokenIssuer, wallet: TokenClient, member: str) -> Token:
     return wallet.finalize(PUBLIC, ID, mint.sign(member, wallet.blind(PUBLIC, ID)))
 
 
-def test_a_member_gets_one_token_that_counts() -> None:
+def test_issued_token_verifies() -> None:
     mint, wallet = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
     token = _token(mint, wallet, "node1")
     assert mint.verify(token) == token.nonce
 
 
-def test_a_lost_answer_comes_again_and_a_second_token_does_not() -> None:
+def test_issuer_repeats_same_token_but_rejects_second_one() -> None:
     mint, wallet = TokenIssuer(KEY, secrets.token_bytes), TokenClient(secrets.token_bytes(SEED_BYTES))
     assert _token(mint, wallet, "node1") == _token(mint, wallet, "node1")
     greedy = TokenClient(secrets.token_bytes(SEED_BYTES))
-    with pytest.raises(RemoteError, match="node1 has had its token"):
+    with pytest.raises(RemoteError, match="node1 already has a token"):
         mint.sign("node1", greedy.blind(PUBLIC, ID))
     _token(mint, greedy, "node2")
 
 
-def test_a_node_that_starts_again_has_the_same_token() -> None:
+def test_restarted_client_gets_same_token() -> None:
     mint, seed = TokenIssuer(KEY, secrets.token_bytes), secrets.token_bytes(SEED_BYTES)
     assert _token(mint, TokenClient(seed), "node1") == _token(mint, TokenClient(seed), "node1")
 
 
-def test_another_round_s_token_is_none() -> None:
+def test_token_from_other_round_or_forged_token_is_rejected() -> None:
     wallet = TokenClient(secrets.token_bytes(SEED_BYTES))
     token = _token(TokenIssuer(KEY, secrets.token_bytes), wallet, "node1")
     later = TokenIssuer(OTHER_KEY, secrets.token_bytes)
     for wrong in (token, Token(token.nonce, bytes(256)), Token(token.nonce, b""), Token(bytes(32), token.signature)):
-        with pytest.raises(RemoteError, match="not the leader's of this round"):
+        with pytest.raises(RemoteError, match="signature is not valid"):
             later.verify(wrong)
 
 
-def test_no_two_rounds_and_no_two_nodes_ask_alike() -> None:
+def test_blinded_requests_differ_between_rounds_and_nodes() -> None:
     first, second = TokenClient(b"1" * SEED_BYTES), TokenClient(b"2" * SEED_BYTES)
     asked = {first.blind(PUBLIC, ID), first.blind(PUBLIC, b"l" * 32), second.blind(PUBLIC, ID)}
     assert len(asked) == 3
 
 
-def test_a_seed_of_a_wrong_length_is_the_caller_s_mistake() -> None:
+def test_seed_of_wrong_length_raises_value_error() -> None:
     with pytest.raises(ValueError, match="a seed has 32 bytes"):
         TokenClient(b"short")

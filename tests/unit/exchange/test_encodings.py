@@ -1,4 +1,4 @@
-"""What the two sides do with updates in other encodings than float32, and with what these lose."""
+"""Compressed updates between participant and aggregator, and the error feedback residual."""
 
 import itertools
 import logging
@@ -26,7 +26,7 @@ from tests.unit.exchange.test_jobs import Pair, changed, commit
 
 
 def sent(pair: Pair, update: FinishedUpdate) -> dict[str, Array]:
-    """Deliver an update that is to count; return what the strategy is given of it."""
+    """Deliver an update that must be accepted; return the tensors that the strategy receives."""
     opened = pair.deliver(update)
     assert opened.rejection == ""
     kept = pair.leader._decrypted[opened.handle].stored
@@ -57,26 +57,26 @@ def int8(tmp_path: Path, keys: KeyPool) -> Pair:
 
 
 def step(pair: Pair) -> FinishedUpdate:
-    """Keep an update whose difference to the base no int8 holds exactly."""
+    """Store a pending update whose delta int8 can't represent exactly."""
     random = np.random.default_rng(0)
     return pair.keep(changed(pair, lambda array: array + random.uniform(-1, 1, array.shape).astype(np.float32)))
 
 
-def test_an_encoded_update_is_decoded_before_the_strategy_sees_it_and_its_loss_kept(int8: Pair) -> None:
+def test_compressed_update_is_decoded_and_residual_is_stored(int8: Pair) -> None:
     update = step(int8)
     arrays = sent(int8, update)
     kept = int8.updates.get()
     assert isinstance(kept, PendingUpdate)
     exact = parse(kept.weights, int8.layout)
     assert all(0 < np.abs(arrays[name] - exact[name]).max() <= 1.01 / 254 for name in exact)
-    assert lost(int8) is None, "nothing holds before the round is committed"
+    assert lost(int8) is None, "the residual takes effect only when the round is committed"
     int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     rest = lost(int8)
     assert rest is not None
     assert all(np.allclose(arrays[name] + rest[name], exact[name], atol=1e-6) for name in exact)
 
 
-def test_the_next_update_carries_what_the_last_one_lost(int8: Pair) -> None:
+def test_next_update_includes_previous_residual(int8: Pair) -> None:
     update = step(int8)
     first = sent(int8, update)
     int8.participant.discard_update(update.update_id, int8.announcement.key_id)
@@ -88,20 +88,18 @@ def test_the_next_update_carries_what_the_last_one_lost(int8: Pair) -> None:
     random = np.random.default_rng(0)
     wanted = {name: 2.0 * random.uniform(-1, 1, array.shape) for name, array in exact.items()}
     worst = max(float(np.abs(both[name] - wanted[name]).max()) for name in both)
-    assert worst <= 1.03 / 254, "of two rounds no more is missing than of one"
+    assert worst <= 1.03 / 254, "the error does not accumulate over two rounds"
 
 
 @pytest.mark.parametrize(
     ("accepted", "key_id"),
     [
-        pytest.param(False, None, id="refused"),
-        pytest.param(
-            True, b"another key", id="the round was opened again, or by another leader, which did not have it"
-        ),
-        pytest.param(True, b"", id="nobody knows what counted"),
+        pytest.param(False, None, id="rejected"),
+        pytest.param(True, b"another key", id="round reopened without it"),
+        pytest.param(True, b"", id="outcome unknown"),
     ],
 )
-def test_an_update_that_did_not_count_leaves_no_residual(int8: Pair, accepted: bool, key_id: bytes | None) -> None:
+def test_update_that_was_not_aggregated_leaves_no_residual(int8: Pair, accepted: bool, key_id: bytes | None) -> None:
     update = step(int8)
     opened = int8.deliver(update)
     int8.answered(int8.leader.seal_receipt(opened.handle, accepted=accepted, reason=""))
@@ -110,8 +108,8 @@ def test_an_update_that_did_not_count_leaves_no_residual(int8: Pair, accepted: b
     assert isinstance(int8.updates.get(), Absent)
 
 
-def test_another_leader_gets_the_same_values(int8: Pair) -> None:
-    """The kept update is exact: what the first leader had of it is no loss to the second."""
+def test_new_leader_receives_same_quantized_values(int8: Pair) -> None:
+    """The pending update is stored uncompressed, so sending it to one leader does not affect what the next gets."""
     former = step(int8)
     sent(int8, former)
     int8.participant.discard_update(former.update_id, int8.announcement.key_id)
@@ -124,8 +122,8 @@ def test_another_leader_gets_the_same_values(int8: Pair) -> None:
     assert same(sent(int8, update), first)
 
 
-def test_what_a_study_lost_goes_into_no_other_study(int8: Pair) -> None:
-    """Another study may have other data and other approvals, and the same network."""
+def test_residual_is_not_carried_into_other_study(int8: Pair) -> None:
+    """Another study may use the same network with different data and approvals."""
     clean = sent(int8, former := step(int8))
     int8.participant.discard_update(former.update_id, int8.announcement.key_id)
     assert lost(int8) is not None
@@ -135,9 +133,9 @@ def test_what_a_study_lost_goes_into_no_other_study(int8: Pair) -> None:
     assert lost(int8) is None
 
 
-@pytest.mark.parametrize("dies_at", [1, 2, 3])
-def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
-    int8: Pair, monkeypatch: pytest.MonkeyPatch, dies_at: int
+@pytest.mark.parametrize("crash_at", [1, 2, 3])
+def test_crash_at_any_write_leaves_old_or_new_residual(
+    int8: Pair, monkeypatch: pytest.MonkeyPatch, crash_at: int
 ) -> None:
     former = step(int8)
     sent(int8, former)
@@ -149,7 +147,7 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
 
     def dying(call: Callable[..., object]) -> Callable[..., object]:
         def write(*arguments: object) -> object:
-            if next(writes) == dies_at:
+            if next(writes) == crash_at:
                 raise KeyboardInterrupt
             return call(*arguments)
 
@@ -169,35 +167,37 @@ def test_a_crash_at_any_write_leaves_the_residual_before_or_after_the_round(
         with pytest.raises(KeyboardInterrupt):
             live_on()
     int8.participant = int8.restarted()
-    assert isinstance(int8.updates.get(), PendingUpdate), (
-        "so the core, told of the commit again, has it forgotten again"
-    )
+    assert isinstance(int8.updates.get(), PendingUpdate), "so the core discards it again when the commit is replayed"
     for _ in range(2):
         int8.participant.discard_update(update.update_id, int8.announcement.key_id)
         rest = lost(int8)
         assert rest is not None
         assert before is not None
-        assert same(rest, before) is (dies_at == 1), "only before the first write the receipt may as well not have come"
+        assert same(rest, before) is (crash_at == 1), "only a crash at the first write is like a lost receipt"
+
+
+def corrupt_residual_file(pair: Pair) -> None:
+    (pair.folder / "residual").write_bytes(b"rubbish")
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "logged"),
     [
-        (lambda pair: (pair.folder / "residual").write_bytes(b"rubbish"), "is damaged"),
-        (lambda pair: put_residual(pair, b"no model"), "is of no use and is dropped: not a safetensors"),
+        (corrupt_residual_file, "is corrupt"),
+        (lambda pair: put_residual(pair, b"no model"), "residual: not a safetensors"),
         (lambda pair: put_residual(pair, changed(pair, lambda array: array * np.float32(np.nan))), "not finite"),
-        (lambda pair: put_residual(pair, other_layout()), "is of no use and is dropped: the model"),
+        (lambda pair: put_residual(pair, other_layout()), "residual: the model"),
     ],
 )
-def test_a_residual_of_no_use_is_dropped_and_said_and_the_update_counts(
-    int8: Pair, caplog: pytest.LogCaptureFixture, damage: Callable[[Pair], object], said: str
+def test_unusable_residual_is_logged_and_dropped_and_update_is_accepted(
+    int8: Pair, caplog: pytest.LogCaptureFixture, damage: Callable[[Pair], object], logged: str
 ) -> None:
     caplog.set_level(logging.INFO)
     update = step(int8)
     clean = sent(int8, update)
     damage(int8)
     assert same(sent(int8, update), clean)
-    assert said in caplog.text
+    assert logged in caplog.text
     assert lost(int8) is None
 
 
@@ -211,7 +211,7 @@ def other_layout() -> bytes:
     return serialize({"other": np.zeros(2, np.float32)}, layout)
 
 
-def test_a_disk_that_takes_no_residual_costs_no_update(
+def test_update_is_sent_when_residual_cannot_be_stored(
     int8: Pair, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def full(*_: object) -> None:
@@ -221,46 +221,44 @@ def test_a_disk_that_takes_no_residual_costs_no_update(
     with monkeypatch.context() as patched:
         patched.setattr(checksummed, "write_atomically", full)
         sent(int8, update)
-    assert "what the update lost by its encoding can't be kept: can't write: the disk is full" in caplog.text
+    assert "residual: can't write: the disk is full" in caplog.text
     int8.participant.discard_update(update.update_id, int8.announcement.key_id)
     assert lost(int8) is None
 
 
-def test_an_update_in_another_encoding_than_the_round_takes_is_refused_and_told_so(int8: Pair) -> None:
+def test_update_in_wrong_encoding_is_rejected_with_reason_in_receipt(int8: Pair) -> None:
     update = step(int8)
     sealed = int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
     assert isinstance(sealed, EnvelopeMessage)
     opened = int8.leader.decrypt(sealed.envelope)
     assert isinstance(opened, UpdateDecrypted)
-    assert opened.rejection == "it is encoded as float16, and this round takes int8"
+    assert opened.rejection == "it is encoded as float16, but this round uses int8"
     receipt = int8.answered(int8.leader.seal_receipt(opened.handle, accepted=False, reason=opened.rejection))
     assert isinstance(receipt, OpenedReceipt)
     assert receipt.receipt.reason == opened.rejection
     sent(int8, update)
 
 
-def test_an_update_without_its_base_can_not_be_encoded_and_the_store_shows_why(int8: Pair) -> None:
+def test_compression_fails_without_base_model(int8: Pair) -> None:
     update = step(int8)
     int8.models.mark_for_deletion({int8.base})
     int8.models.delete_marked()
-    with pytest.raises(ApplianceError, match="base model is not here"):
+    with pytest.raises(ApplianceError, match="base model is missing"):
         int8.participant.seal_update(update.update_id, int8.announcement, int8.token_key, "int8")
     int8.study = msgspec.structs.replace(int8.study, delivery=Delivery())
     int8.start_round()
     sent(int8, update)
 
 
-def test_a_leader_without_the_base_opens_no_round_with_differences_to_it(int8: Pair) -> None:
+def test_aggregator_without_base_model_cannot_start_compressed_round(int8: Pair) -> None:
     int8.leader_models.mark_for_deletion({int8.base})
     int8.leader_models.delete_marked()
-    with pytest.raises(ApplianceError, match="not here"):
+    with pytest.raises(ApplianceError, match="is missing"):
         int8.leader.start_round(2, int8.base, int8.study, int8.first)
 
 
 @pytest.mark.parametrize("encoding", ["float32", "float16", "int8"])
-def test_the_length_of_an_envelope_depends_on_the_encoding_alone(
-    tmp_path: Path, keys: KeyPool, encoding: Encoding
-) -> None:
+def test_envelope_length_depends_only_on_encoding(tmp_path: Path, keys: KeyPool, encoding: Encoding) -> None:
     pair = Pair(tmp_path, keys, encoding=encoding)
     pair.fetch_base()
     pair.start_round()
@@ -273,9 +271,7 @@ def test_the_length_of_an_envelope_depends_on_the_encoding_alone(
     assert len(lengths) == 1
 
 
-def test_updates_are_the_difference_to_the_network_alone_of_a_base_with_a_strategys_state(
-    tmp_path: Path, keys: KeyPool
-) -> None:
+def test_delta_excludes_optimizer_state_of_base_model(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("fedadam"), "int8")
     pair.fetch_base()
     commit(pair, 1, 0.1)

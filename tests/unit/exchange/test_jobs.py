@@ -1,4 +1,4 @@
-"""The work of both threads, joined without a network: what a participant seals, an aggregator opens, and back."""
+"""Participant and aggregator jobs, connected directly without a network."""
 
 import secrets
 from collections.abc import Callable
@@ -43,7 +43,7 @@ MEAN = Aggregation()
 
 
 class Pair:
-    """A leader's and a participant's work, each with its own disk."""
+    """An aggregator's jobs and a participant's jobs, each with its own storage."""
 
     def __init__(
         self,
@@ -72,11 +72,10 @@ class Pair:
         self.announce(1)
 
     def leading(self) -> AggregatorJobs:
-        """Return the leader's work as it begins."""
         return AggregatorJobs(self.leader_models, self.keys, secrets.token_bytes, directory=self.folder / "collected")
 
     def restarted(self) -> ParticipantJobs:
-        """Return the participant's work as it begins, with what is on its disk."""
+        """Return new participant jobs over the existing storage, as after a restart."""
         return ParticipantJobs(
             VirtualTrainer(Approvals(self.folder, "all"), lambda _: self.session, self.models, self.updates, batches=1),
             self.models,
@@ -89,7 +88,7 @@ class Pair:
         )
 
     def order(self, kind: WorkKind = "train") -> WorkOrder:
-        """Return what the node asks of its trainer in round 1."""
+        """Return the work order for round 1."""
         first = self.first
         return WorkOrder(kind, 1, self.base, self.study, first.task, first.classes, first.columns, first.metrics)
 
@@ -104,7 +103,7 @@ class Pair:
         )
 
     def elect(self, term: int) -> None:
-        """Let a node lead that has done nothing yet, and has of all that was before only the base model's bytes."""
+        """Switch to a new leader whose only state is the base model."""
         content = self.leader_models.get(self.base)
         assert isinstance(content, bytes)
         self.leader_models = ModelStore(self.folder / f"leader{term}")
@@ -153,7 +152,7 @@ def pair(tmp_path: Path, keys: KeyPool) -> Pair:
     return Pair(tmp_path, keys)
 
 
-def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
+def test_full_round_from_model_fetch_to_stored_proposal(pair: Pair) -> None:
     assert pair.fetch_base() == pair.base
     pair.start_round()
     finished = pair.train()
@@ -177,7 +176,7 @@ def test_a_model_travels_by_digest_and_a_round_comes_back(pair: Pair) -> None:
     assert not isinstance(pair.updates.get(), PendingUpdate)
 
 
-def test_a_bad_update_is_refused_with_a_reason_and_another_still_counts(pair: Pair) -> None:
+def test_invalid_updates_are_rejected_and_valid_one_is_aggregated(pair: Pair) -> None:
     pair.fetch_base()
     good = pair.models.get(pair.base)
     assert isinstance(good, bytes)
@@ -198,7 +197,7 @@ def test_a_bad_update_is_refused_with_a_reason_and_another_still_counts(pair: Pa
     assert pair.leader.aggregate().digest == pair.base
 
 
-def test_an_update_of_a_term_that_has_ended_makes_no_model(pair: Pair) -> None:
+def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
     pair.fetch_base()
     good = pair.models.get(pair.base)
     assert isinstance(good, bytes)
@@ -211,31 +210,31 @@ def test_an_update_of_a_term_that_has_ended_makes_no_model(pair: Pair) -> None:
         pair.leader.decrypt(sealed.envelope)
     pair.announce(2)
     pair.start_round(term=2)
-    with pytest.raises(ApplianceError, match="not here any more"):
+    with pytest.raises(ApplianceError, match="no longer available"):
         pair.leader.add_update(opened.handle)
     assert pair.leader.seal_receipt(opened.handle, accepted=True, reason="") is None
     with pytest.raises(ApplianceError):
         pair.leader.aggregate()
 
 
-def test_an_answer_is_opened_once(pair: Pair) -> None:
+def test_reply_key_is_single_use(pair: Pair) -> None:
     request = pair.leader.decrypt(pair.participant.seal_model_request(pair.base, pair.announcement).envelope)
     assert isinstance(request, ModelRequest)
     sealed = pair.leader.serve_model(request)
     pair.answered(sealed)
-    with pytest.raises(RemoteError, match="used already"):
+    with pytest.raises(RemoteError, match="already been used"):
         pair.answered(sealed)
 
 
-def test_a_model_that_is_not_what_was_asked_for_is_never_stored(pair: Pair) -> None:
+def test_proposal_that_fails_decryption_is_not_stored(pair: Pair) -> None:
     body = pair.leader.seal_proposed(pair.base)
     with pytest.raises(RemoteError):
         pair.participant.store_proposed(body, secrets.token_bytes(32), pair.base)
     assert pair.models.digests() == frozenset()
 
 
-def test_training_stops_when_asked_and_without_its_base_says_so(pair: Pair) -> None:
-    with pytest.raises(ApplianceError, match="base model is not here"):
+def test_training_fails_without_base_model_and_stops_on_request(pair: Pair) -> None:
+    with pytest.raises(ApplianceError, match="base model is missing"):
         pair.train()
     pair.fetch_base()
     assignment = pair.participant.assign(pair.order())
@@ -244,7 +243,7 @@ def test_training_stops_when_asked_and_without_its_base_says_so(pair: Pair) -> N
     assert pair.train() is not None
 
 
-def test_the_first_model_is_the_trainers_and_says_what_it_is_of(pair: Pair) -> None:
+def test_initial_model_comes_from_trainer_with_task_metadata(pair: Pair) -> None:
     made = pair.participant.create_initial_model(pair.participant.assign(WorkOrder("first", 0, None, pair.study)))
     assert made.digest == pair.base
     assert (made.task, made.classes) == (pair.trainer.fingerprint, 10)
@@ -269,7 +268,7 @@ def count(pair: Pair, *updates: bytes, samples: int = 10) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["median", "trimmed-mean", "norm-clipping"])
-def test_the_configured_strategy_bears_an_attacker(
+def test_configured_robust_strategy_tolerates_one_attacker(
     tmp_path: Path, keys: KeyPool, strategy: Literal["median", "trimmed-mean", "norm-clipping"]
 ) -> None:
     pair = Pair(tmp_path, keys, Aggregation(strategy))
@@ -285,7 +284,7 @@ def test_the_configured_strategy_bears_an_attacker(
         assert np.abs(array - expected[name]).max() <= most
 
 
-def test_each_round_begins_with_no_updates_and_the_last_ones_are_dropped(tmp_path: Path, keys: KeyPool) -> None:
+def test_updates_do_not_carry_over_between_rounds(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("median"))
     for step in (0.5, 1.5):
         update = changed(pair, lambda array, step=step: array + np.float32(step))  # type: ignore[misc]
@@ -296,7 +295,7 @@ def test_each_round_begins_with_no_updates_and_the_last_ones_are_dropped(tmp_pat
             pair.leader.aggregate()
 
 
-def test_too_few_updates_for_the_strategy_never_make_a_model(tmp_path: Path, keys: KeyPool) -> None:
+def test_aggregation_fails_with_too_few_updates_for_strategy(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("median"))
     pair.start_round()
     count(pair, *[changed(pair, lambda array: array)] * 2)
@@ -304,22 +303,22 @@ def test_too_few_updates_for_the_strategy_never_make_a_model(tmp_path: Path, key
         pair.leader.aggregate()
 
 
-def test_a_round_whose_base_the_strategy_lacks_makes_no_model(tmp_path: Path, keys: KeyPool) -> None:
+def test_round_fails_when_strategy_lacks_base_model(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("norm-clipping"))
     update = changed(pair, lambda array: array)
     pair.start_round()
     pair.leader_models.mark_for_deletion({pair.base})
     pair.leader_models.delete_marked()
-    with pytest.raises(ApplianceError, match="not here"):
+    with pytest.raises(ApplianceError, match="is missing"):
         pair.leader.start_round(2, pair.base, pair.study, pair.first)
     opened = pair.deliver(pair.keep(update))
-    with pytest.raises(ApplianceError, match="could not begin"):
+    with pytest.raises(ApplianceError, match="could not start"):
         pair.leader.add_update(opened.handle)
-    with pytest.raises(ApplianceError, match="could not begin"):
+    with pytest.raises(ApplianceError, match="could not start"):
         pair.leader.aggregate()
 
 
-def test_the_counts_of_all_counted_updates_make_the_metrics_of_the_base(tmp_path: Path, keys: KeyPool) -> None:
+def test_base_model_metrics_come_from_accepted_updates_only(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys)
     content = pair.leader_models.get(pair.base)
     assert isinstance(content, bytes)
@@ -328,33 +327,33 @@ def test_the_counts_of_all_counted_updates_make_the_metrics_of_the_base(tmp_path
     pair.start_round()
     count(pair, changed(pair, lambda array: -array))
     assert pair.leader.aggregate().metrics == here.metrics()
-    # What is refused does not count, and each round begins with nothing.
+    # Rejected updates are not included, and each round starts with empty statistics.
     pair.start_round()
     pair.counts = b"no counts"
     refused = pair.deliver(pair.keep(changed(pair, lambda array: array)))
-    assert refused.rejection == "the counts' length is wrong"
+    assert "statistics have the wrong length" in refused.rejection
     pair.counts = pair.no_counts
     count(pair, changed(pair, lambda array: array))
     assert pair.leader.aggregate().metrics is None
 
 
-def test_a_former_model_is_brought_back_only_if_it_is_whole(pair: Pair) -> None:
+def test_restore_rejects_corrupted_model(pair: Pair) -> None:
     assert pair.leader.restore_model(pair.base).digest == pair.base
     [file] = pair.leader_models._directory.glob("*.safetensors")
     file.write_bytes(b"damaged")
-    with pytest.raises(ApplianceError, match="did not hold what its name says"):
+    with pytest.raises(ApplianceError, match="match its digest"):
         pair.leader.restore_model(pair.base)
 
 
-def test_more_samples_than_the_configuration_allows_are_refused(tmp_path: Path, keys: KeyPool) -> None:
+def test_update_above_configured_sample_limit_is_rejected(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation(most_samples=100))
     pair.start_round()
     update = changed(pair, lambda array: array)
     assert pair.deliver(pair.keep(update, 100)).rejection == ""
-    assert pair.deliver(pair.keep(update, 101)).rejection == "an update must stand for 1 to 100 samples, not 101"
+    assert "1 to 100 samples, not 101" in pair.deliver(pair.keep(update, 101)).rejection
 
 
-def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) -> None:
+def test_update_with_token_from_other_round_is_rejected(pair: Pair) -> None:
     pair.fetch_base()
     good = pair.models.get(pair.base)
     assert isinstance(good, bytes)
@@ -364,7 +363,7 @@ def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) ->
     pair.leader.start_round(1, pair.base, pair.study, pair.first)
     opened = pair.deliver(kept)
     assert opened.token == b""
-    assert "not the leader's of this round" in opened.rejection
+    assert "signature is not valid" in opened.rejection
     assert pair.participant.seal_update(kept.update_id, pair.announcement, b"another token key", "float32") is None
     pair.leader.end_term()
     with pytest.raises(RemoteError, match="no round is open"):
@@ -372,7 +371,7 @@ def test_an_update_with_another_rounds_token_or_none_has_no_token(pair: Pair) ->
 
 
 def commit(pair: Pair, term: int, step: float) -> bytes:
-    """Do a round of three updates, ``step`` further than the base; return the new model's bytes."""
+    """Run a round with three updates that each add ``step`` to the base; return the new model's bytes."""
     pair.start_round(term)
     count(pair, *[changed(pair, lambda array: array + np.float32(step))] * 3)
     pair.base = pair.leader.aggregate().digest
@@ -382,10 +381,10 @@ def commit(pair: Pair, term: int, step: float) -> bytes:
 
 
 @pytest.mark.parametrize("strategy", SERVER_OPTIMIZERS)
-def test_a_strategys_state_survives_its_leader(
+def test_optimizer_state_survives_leader_change(
     tmp_path: Path, keys: KeyPool, strategy: Literal["fedavgm", "fedadam", "fedyogi"]
 ) -> None:
-    """Whether one node led all the rounds or each another one, the models are the same bit for bit."""
+    """The models are bit-identical whether one node leads all rounds or the leader changes every round."""
     steps, settings = [0.1, -0.2, 0.05, 0.0], Aggregation(strategy)
     one, many = Pair(tmp_path / "one", keys, settings), Pair(tmp_path / "many", keys, settings)
     assert one.base == many.base
@@ -394,17 +393,17 @@ def test_a_strategys_state_survives_its_leader(
         many.elect(term)
         assert commit(many, term, step) == expected[term - 2]
     last, before = (parse_model(content, one.layout) for content in (expected[3], expected[2]))
-    assert not np.array_equal(last["output.bias"], before["output.bias"]), "nobody moved in it: only the state did"
+    assert not np.array_equal(last["output.bias"], before["output.bias"]), "momentum alone moved the model"
 
 
-def test_an_update_that_brings_state_is_refused(tmp_path: Path, keys: KeyPool) -> None:
+def test_update_with_optimizer_state_is_rejected(tmp_path: Path, keys: KeyPool) -> None:
     pair = Pair(tmp_path, keys, Aggregation("fedadam"))
     model = commit(pair, 1, 0.1)
     pair.start_round()
     assert pair.deliver(pair.keep(model)).rejection == "the model has 18 tensors, and 6 are expected"
 
 
-def test_a_tally_judges_the_base_and_makes_no_model(pair: Pair) -> None:
+def test_evaluation_round_evaluates_base_and_creates_no_model(pair: Pair) -> None:
     pair.fetch_base()
     before = pair.leader_models.digests()
     pair.start_round(kind="judge")
@@ -420,7 +419,7 @@ def test_a_tally_judges_the_base_and_makes_no_model(pair: Pair) -> None:
     assert pair.leader_models.digests() == before
 
 
-def test_weights_are_refused_in_a_tally_and_asked_for_in_any_other_round(pair: Pair) -> None:
+def test_weights_are_rejected_in_evaluation_round_and_required_in_training(pair: Pair) -> None:
     weights, nothing = changed(pair, lambda array: array), serialize({}, ())
     pair.start_round(kind="judge")
     assert pair.deliver(pair.keep(weights)).rejection == "the model has 6 tensors, and 0 are expected"
@@ -430,8 +429,8 @@ def test_weights_are_refused_in_a_tally_and_asked_for_in_any_other_round(pair: P
     assert pair.deliver(pair.keep(weights)).rejection == ""
 
 
-def test_all_envelopes_of_a_tally_have_one_length(pair: Pair) -> None:
-    """Whatever a site has counted, and whatever wrote its empty model."""
+def test_evaluation_round_envelopes_have_equal_length(pair: Pair) -> None:
+    """The length depends neither on the site's statistics nor on which library serialized its empty model."""
     pair.start_round(kind="judge")
     base = pair.leader_models.get(pair.base)
     assert isinstance(base, bytes)

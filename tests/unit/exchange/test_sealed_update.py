@@ -1,4 +1,4 @@
-"""Updates that wait for their round to close: sealed on the disk, gone with the round, and told when damaged."""
+"""Collected updates are encrypted on disk, deleted when the round ends, and checked for corruption."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ from tests.unit.exchange.test_jobs import Pair, changed, count
 
 
 def files_of(pair: Pair) -> list[Path]:
-    """Return the leader's open files with updates in them."""
+    """Return the aggregator's open files that hold updates."""
     open_files = [Path("/proc/self/fd", name) for name in os.listdir("/proc/self/fd")]
     folder = str(pair.folder / "collected")
     return [file for file in open_files if os.path.lexists(file) and os.readlink(file).startswith(folder)]
@@ -28,7 +28,7 @@ def pair(tmp_path: Path, keys: KeyPool) -> Pair:
     return pair
 
 
-def test_nothing_of_an_update_is_on_the_disk_as_it_is(pair: Pair) -> None:
+def test_update_is_not_stored_in_plaintext(pair: Pair) -> None:
     weights = changed(pair, lambda array: array + 1)
     count(pair, weights)
     [file] = files_of(pair)
@@ -37,7 +37,7 @@ def test_nothing_of_an_update_is_on_the_disk_as_it_is(pair: Pair) -> None:
     assert not any(weights[at : at + 32] in content for at in range(0, len(weights) - 32, 4096))
 
 
-def test_an_update_is_on_the_disk_only_until_its_round_is_over(pair: Pair) -> None:
+def test_update_files_are_released_after_aggregation(pair: Pair) -> None:
     weights = changed(pair, lambda array: array)
     count(pair, weights, weights)
     assert len(files_of(pair)) == 2
@@ -45,14 +45,14 @@ def test_an_update_is_on_the_disk_only_until_its_round_is_over(pair: Pair) -> No
     assert files_of(pair) == []
 
 
-@pytest.mark.parametrize("how", ["refused", "round opened again", "term over"])
-def test_an_update_that_never_counts_does_not_stay(pair: Pair, how: str) -> None:
+@pytest.mark.parametrize("outcome", ["rejected", "round reopened", "term ended"])
+def test_update_file_is_released_if_update_is_never_aggregated(pair: Pair, outcome: str) -> None:
     opened = pair.deliver(pair.keep(changed(pair, lambda array: array)))
     assert len(files_of(pair)) == 1
-    match how:
-        case "refused":
+    match outcome:
+        case "rejected":
             assert pair.leader.seal_receipt(opened.handle, accepted=False, reason="late") is not None
-        case "round opened again":
+        case "round reopened":
             pair.leader.add_update(opened.handle)
             pair.start_round()
         case _:
@@ -60,13 +60,13 @@ def test_an_update_that_never_counts_does_not_stay(pair: Pair, how: str) -> None
     assert files_of(pair) == []
 
 
-def test_one_with_a_refusal_is_not_even_kept(pair: Pair) -> None:
+def test_invalid_update_leaves_no_file(pair: Pair) -> None:
     assert pair.deliver(pair.keep(b"rubbish")).rejection
     assert files_of(pair) == []
 
 
 @pytest.mark.parametrize("strategy", ["mean", "median"])
-def test_a_damaged_one_makes_no_model_and_the_next_round_does(
+def test_corrupted_update_file_fails_round_and_next_round_succeeds(
     tmp_path: Path, keys: KeyPool, strategy: StrategyName
 ) -> None:
     pair = Pair(tmp_path, keys, Aggregation(strategy))
@@ -80,7 +80,7 @@ def test_a_damaged_one_makes_no_model_and_the_next_round_does(
         damaged.write(b"damaged")
     with pytest.raises(StateError, match="is damaged: check the disk"):
         pair.leader.aggregate()
-    with pytest.raises(ApplianceError, match="could not be counted"):
+    with pytest.raises(ApplianceError, match="could not be added"):
         pair.leader.aggregate()
     assert files_of(pair) == []
     pair.start_round()
@@ -88,7 +88,7 @@ def test_a_damaged_one_makes_no_model_and_the_next_round_does(
     assert pair.leader.aggregate().digest == pair.base
 
 
-def test_without_space_it_is_told_and_the_same_update_counts_later(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_raises_and_same_update_succeeds_on_retry(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(handle: int, content: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -102,7 +102,7 @@ def test_without_space_it_is_told_and_the_same_update_counts_later(pair: Pair, m
     assert pair.leader.aggregate().digest == pair.base
 
 
-def test_memory_does_not_grow_with_the_updates(pair: Pair) -> None:
+def test_memory_does_not_grow_with_number_of_updates(pair: Pair) -> None:
     weights = changed(pair, lambda array: array)
     tracemalloc.start()
     try:
@@ -114,6 +114,6 @@ def test_memory_does_not_grow_with_the_updates(pair: Pair) -> None:
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    # One opened chunk and some objects for each of the eight, and then the model twice: as arrays and as bytes.
+    # One decrypted chunk and some objects for each of the eight, then the model twice: as arrays and as bytes.
     assert held < 8 * 300_000, "the updates are in memory"
     assert peak - held < 2 * len(weights) + 8 * 600_000

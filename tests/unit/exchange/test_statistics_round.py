@@ -1,4 +1,4 @@
-"""A round in which sites sum up their columns: from the trainer through sealed envelopes into the model."""
+"""The statistics round: column sums go from the trainer through sealed envelopes into the model."""
 
 from pathlib import Path
 
@@ -26,8 +26,8 @@ def pair(tmp_path: Path, keys: KeyPool) -> Pair:
     return pair
 
 
-def test_the_leader_writes_what_all_sites_know_into_the_model(pair: Pair) -> None:
-    """One site's trainer, and another one's sums."""
+def test_aggregator_writes_pooled_column_statistics_into_model(pair: Pair) -> None:
+    """One site's sums come from its trainer; the other's are synthetic."""
     finished = pair.train("describe")
     assert finished is not None
     first = pair.deliver(finished)
@@ -52,12 +52,12 @@ def test_the_leader_writes_what_all_sites_know_into_the_model(pair: Pair) -> Non
 @pytest.mark.parametrize(
     "content", [b"", bytes(100), ColumnSums(((3, 0, 5, 9),) * 2).encode(), ColumnSums.zeros(3).encode()]
 )
-def test_sums_that_can_not_be_are_refused(pair: Pair, content: bytes) -> None:
+def test_invalid_column_sums_are_rejected(pair: Pair, content: bytes) -> None:
     pair.counts = content
     assert "sums" in pair.deliver(pair.keep(serialize({}, ()))).rejection
 
 
-def test_all_envelopes_have_one_length(pair: Pair) -> None:
+def test_statistics_round_envelopes_have_equal_length(pair: Pair) -> None:
     lengths = set()
     for counts, samples in (
         (ColumnSums.zeros(2), 1),

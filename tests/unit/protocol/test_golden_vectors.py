@@ -1,4 +1,4 @@
-"""Messages as bytes: the vectors of docs/internals/protocol.md, section 3. Hostile bytes only raise RemoteError."""
+"""The message vectors of docs/internals/protocol.md, section 3. Malformed input raises only RemoteError."""
 
 import contextlib
 import json
@@ -29,13 +29,13 @@ CASES = [(family, message) for family, members in MESSAGES.items() for message i
 
 
 @pytest.mark.parametrize(("family", "message"), CASES, ids=[name_of(message) for _, message in CASES])
-def test_golden_vectors(family: str, message: Message) -> None:
+def test_message_matches_golden_vector(family: str, message: Message) -> None:
     content = bytes.fromhex(VECTORS[family][name_of(message)])
     assert msgspec.msgpack.encode(message) == content
     assert DECODERS[family](content) == message
 
 
-def test_each_message_has_a_vector() -> None:
+def test_every_message_type_has_golden_vector() -> None:
     listed = {name for family in VECTORS.values() for name in family}
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
     asked = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
@@ -44,7 +44,7 @@ def test_each_message_has_a_vector() -> None:
 
 
 @pytest.mark.parametrize(("family", "message"), CASES, ids=[name_of(message) for _, message in CASES])
-def test_a_message_of_one_family_is_none_of_another(family: str, message: Message) -> None:
+def test_decoder_rejects_messages_of_other_families(family: str, message: Message) -> None:
     for other, decode in DECODERS.items():
         if other != family:
             with pytest.raises(RemoteError):
@@ -52,7 +52,9 @@ def test_a_message_of_one_family_is_none_of_another(family: str, message: Messag
 
 
 @given(data=st.data(), case=st.sampled_from(CASES))
-def test_cuts_tails_and_changes_raise_nothing_else(data: st.DataObject, case: tuple[str, Message]) -> None:
+def test_truncated_extended_or_corrupted_message_raises_only_remote_error(
+    data: st.DataObject, case: tuple[str, Message]
+) -> None:
     family, message = case
     content = msgspec.msgpack.encode(message)
     cut = data.draw(st.integers(0, len(content) - 1))
@@ -66,7 +68,7 @@ def test_cuts_tails_and_changes_raise_nothing_else(data: st.DataObject, case: tu
 
 
 @given(content=st.one_of(st.binary(max_size=200), st.integers(1, 5000).map(lambda depth: b"\x91" * depth)))
-def test_rubbish_and_deep_nesting_are_refused(content: bytes) -> None:
+def test_random_bytes_and_deep_nesting_are_rejected(content: bytes) -> None:
     for decode in DECODERS.values():
         with pytest.raises(RemoteError):
             decode(content)
@@ -81,12 +83,12 @@ def test_rubbish_and_deep_nesting_are_refused(content: bytes) -> None:
         {"type": "Stored", "term": 1, "round": 1, "digest": "line\nbreak"},
     ],
 )
-def test_a_refusal_never_quotes_the_peer(hostile: dict[str, object]) -> None:
+def test_decode_error_never_echoes_peer_input(hostile: dict[str, object]) -> None:
     with pytest.raises(RemoteError) as refusal:
         messages.decode_mesh(msgspec.msgpack.encode(hostile))
     assert "line" not in refusal.value.reason
 
 
-def test_a_refusal_names_the_field_that_is_wrong() -> None:
+def test_decode_error_names_invalid_field() -> None:
     with pytest.raises(RemoteError, match=r"Expected `int`, got `str` - at `\$\.term`"):
         messages.decode_mesh(msgspec.msgpack.encode({"type": "ResignWanted", "term": "1"}))

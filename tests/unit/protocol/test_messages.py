@@ -1,4 +1,4 @@
-"""parse(format(x)) = x for every message, and no hostile bytes raise anything but RemoteError."""
+"""Every message round-trips, and malformed input raises only RemoteError."""
 
 import contextlib
 from collections.abc import Callable
@@ -177,27 +177,27 @@ DECODERS: list[Callable[[bytes], object]] = [
 
 
 @given(mesh)
-def test_mesh_messages_come_back_as_they_were(message: messages.MeshMessage) -> None:
+def test_mesh_messages_round_trip(message: messages.MeshMessage) -> None:
     assert messages.decode_mesh(messages.encode(message)) == message
 
 
 @given(statements)
-def test_statements_come_back_as_they_were(message: messages.LeaderStatement) -> None:
+def test_leader_statements_round_trip(message: messages.LeaderStatement) -> None:
     assert messages.decode_statement(messages.encode(message)) == message
 
 
 @given(to_leader)
-def test_messages_to_a_leader_come_back_as_they_were(message: messages.ToLeader) -> None:
+def test_messages_to_leader_round_trip(message: messages.ToLeader) -> None:
     assert messages.decode_to_leader(messages.encode(message)) == message
 
 
 @given(to_participant)
-def test_messages_to_a_participant_come_back_as_they_were(message: messages.ToParticipant) -> None:
+def test_messages_to_participant_round_trip(message: messages.ToParticipant) -> None:
     assert messages.decode_to_participant(messages.encode(message)) == message
 
 
 @given(st.one_of(mesh, statements, to_leader, to_participant), st.data())
-def test_cut_and_flipped_bytes_raise_nothing_else(
+def test_truncated_or_bit_flipped_message_raises_only_remote_error(
     message: messages.MeshMessage | messages.LeaderStatement | messages.ToLeader | messages.ToParticipant,
     data: st.DataObject,
 ) -> None:
@@ -221,17 +221,17 @@ nested = st.recursive(
 
 
 @given(nested)
-def test_any_other_msgpack_is_refused(value: object) -> None:
-    """Well-formed bytes of another shape: what a node of another version, or another program, may send."""
+def test_arbitrary_msgpack_is_rejected(value: object) -> None:
+    """Valid msgpack with the wrong structure, as another release or another program might send."""
     content = msgspec.msgpack.encode(value)
     for decode in DECODERS:
         with contextlib.suppress(RemoteError):
-            raise AssertionError(f"taken as {decode(content)}")
+            raise AssertionError(f"decoded as {decode(content)}")
 
 
 @given(nested, st.sampled_from(["Signed", "Stored", "Opening", "Update", "Receipt"]))
-def test_a_known_type_with_wrong_fields_is_refused(value: object, kind: str) -> None:
+def test_known_message_type_with_wrong_fields_is_rejected(value: object, kind: str) -> None:
     content = msgspec.msgpack.encode({"type": kind, "term": value, "round": value, "digest": value, "x": value})
     for decode in DECODERS:
         with contextlib.suppress(RemoteError):
-            raise AssertionError(f"taken as {decode(content)}")
+            raise AssertionError(f"decoded as {decode(content)}")

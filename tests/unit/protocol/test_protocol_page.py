@@ -21,17 +21,17 @@ MESSAGES = [
 
 
 def _rows(first: str) -> str:
-    """Return the rows of the page's tables whose first cell has this."""
+    """Return the page's table rows whose first cell contains ``first``."""
     return "\n".join(re.findall(rf"^\|[^|]*{re.escape(first)}[^|]*\|.*$", PAGE, re.MULTILINE))
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=wire_tag)
-def test_a_message(kind: type[msgspec.Struct]) -> None:
+def test_protocol_page_documents_every_message_field(kind: type[msgspec.Struct]) -> None:
     common = _rows("Type").partition("Fields, after ")[2] if kind in get_args(LeaderStatement) else ""
     _has_all(kind, _rows(f"`{wire_tag(kind)}`") + common)
 
 
-def test_what_stands_in_them() -> None:
+def test_protocol_page_documents_fields_of_nested_structs() -> None:
     _has_all(InitialModel, _rows("`StartStudy`"))
     _has_all(Metrics, _rows(" metrics "))
     _has_all(GlobalModel, re.sub(r"(?s).*\*\*`GlobalModel`\*\*(.*?)\n## .*", r"\1", PAGE))

@@ -1,4 +1,4 @@
-"""A change of the studies on its way through the log."""
+"""Study changes as log entries: size limits, and reassembly of legacy multi-part entries."""
 
 import msgspec
 import pytest
@@ -17,7 +17,7 @@ MODEL = GlobalModel("s", 1, 1, 1, "node0", compute_digest(b"m"), compute_digest(
 
 
 def started(length: int, request: int = 1) -> CommittedChange:
-    """Return the start of a study whose options have this length."""
+    """Return a StartStudy entry with an option of the given length."""
     study = Study("s", task=TaskSettings(options={"note": "x" * length}))
     return CommittedChange(
         request.to_bytes(16), "node0", 0.0, StartStudy(study, InitialModel(compute_digest(b"m"), "ann 1"))
@@ -25,7 +25,7 @@ def started(length: int, request: int = 1) -> CommittedChange:
 
 
 @pytest.mark.parametrize("length", [0, 1000, MAX_STUDY_BYTES - 1000])
-def test_any_study_that_may_be_started_can_be_committed(length: int) -> None:
+def test_any_valid_study_fits_in_log_entry(length: int) -> None:
     change = started(length)
     assert isinstance(change.change, StartStudy)
     assert find_study_error(change.change.study) == ""
@@ -33,27 +33,27 @@ def test_any_study_that_may_be_started_can_be_committed(length: int) -> None:
 
 
 @pytest.mark.parametrize("length", [1000, MAX_STUDY_BYTES - 1000])
-def test_what_earlier_versions_wrote_in_parts_is_read(length: int) -> None:
+def test_legacy_multi_part_entry_is_reassembled(length: int) -> None:
     change, studies = started(length), Studies()
     *first, last = parts_of(change)
     for part in first:
         assert studies.reassemble(part) is None
-        studies = Studies.decode(studies.encode())  # another node may begin here
+        studies = Studies.decode(studies.encode())  # a node may restore a snapshot here
     assert studies.reassemble(last) == msgspec.msgpack.encode(change)
 
 
-def test_a_model_can_be_committed_whoever_is_missing() -> None:
+def test_model_entry_with_many_absent_sites_fits_in_log_entry() -> None:
     absent: dict[NodeName, Absence] = {f"node{number}.hospitals.example.org": "approval" for number in range(50)}
     model = msgspec.structs.replace(MODEL, absent=absent)
     check_proposal(msgspec.msgpack.encode(model))
 
 
-def test_what_a_replaced_leader_left_behind_does_no_harm() -> None:
+def test_incomplete_entries_from_deposed_leader_are_discarded() -> None:
     studies, first, second = Studies(), parts_of(started(3000)), parts_of(started(2500))
     for part in first[:2]:
         studies.reassemble(part)
     assert [studies.reassemble(part) is None for part in second] == [True] * (len(second) - 1) + [False]
-    assert studies.reassemble(first[-1]) is None, "its beginning is not there any more"
+    assert studies.reassemble(first[-1]) is None, "its first parts were discarded"
     for request in range(2, 2 + MAX_PARTIAL_ENTRIES):
         studies.reassemble(parts_of(started(2000, request))[0])
     assert studies.reassemble(first[0]) is None

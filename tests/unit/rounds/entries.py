@@ -1,4 +1,4 @@
-"""What consensus commits and what the aggregator works on, as tests of rounds need them."""
+"""Builders of log entries and round plans for the round tests."""
 
 import itertools
 
@@ -21,7 +21,7 @@ FIRST = InitialModel(compute_digest(b"m0"))
 
 
 def model(round_: int, name: str = "", *, base: str | None = None, **changes: object) -> GlobalModel:
-    """Return the model of a round, on the one of the round before."""
+    """Return a round's global model, based on the previous round's."""
     before = base if base is not None else f"m{round_ - 1}"
     first = round_ == 0 and base is None
     made = GlobalModel(
@@ -41,44 +41,44 @@ def model(round_: int, name: str = "", *, base: str | None = None, **changes: ob
 
 
 def agenda(head: GlobalModel | None, **changes: object) -> RoundPlan:
-    """Return what follows a model; ``changes``: of the study."""
+    """Return the plan for the round after ``head``; ``changes`` replace fields of the study."""
     study = msgspec.structs.replace(STUDY, **changes)
     return RoundPlan(study, FIRST, head, 0 if head is None else head.round + 1)
 
 
 def chair(members: int = 3) -> LeaderContext:
-    """Return the leader of a term."""
+    """Return the context of node0 as leader of term 1."""
     transfer = TransferTimeEstimate()
     electorate = RoundMembers("node0", frozenset(f"node{number}" for number in range(members)))
     return LeaderContext("c", "node0", 1, electorate, transfer, itertools.count(1))
 
 
 class Log:
-    """Commits one thing after another, as consensus does."""
+    """A fake replicated log that commits entries in order."""
 
     def __init__(self) -> None:
         self.studies = Studies()
         self._numbers = itertools.count()
 
     def ask(self, by: NodeName, change: Change) -> str:
-        """Commit what a node asks for; return why it is refused, or nothing."""
+        """Commit a node's request; return the rejection reason, or an empty string."""
         request = next(self._numbers).to_bytes(16)
         self.studies.apply_change(CommittedChange(request, by, 0.0, change))
         return self.studies.results[request]
 
     def start(self, name: StudyName, *sites: NodeName, columns: int = 0, **changes: object) -> None:
-        """Have node0 start a study, and these sites approve it; ``changes``: of the study."""
+        """Start a study at node0, and approve it at ``sites``; ``changes`` replace fields of the study."""
         study = msgspec.structs.replace(STUDY, name=name, **changes)
         assert self.ask("node0", StartStudy(study, InitialModel(compute_digest(name.encode()), columns=columns))) == ""
         for site in sites:
             assert self.ask(site, SetApproval(name, study.digest, approves=True)) == ""
 
     def steer(self, name: StudyName, to: str) -> str:
-        """Have node1 pause a study, and so on; return why that is refused, or nothing."""
+        """Pause, resume, stop or delete a study from node1; return the rejection reason, or an empty string."""
         return self.ask("node1", msgspec.convert({"type": "Steer", "study": name, "to": to}, SetStudyState))
 
     def next(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
-        """Return what the leader proposes in a study's next round; ``accuracy``: of the model before."""
+        """Return the leader's proposal for a study's next round; ``accuracy`` is that of the base model."""
         agenda = self.studies.build_plan(self.studies.by_name[name])
         round_ = RoundState(agenda, Monotonic(0.0), Monotonic(60.0))
         is_new = agenda.head is not None and agenda.kind != "judge"
@@ -87,13 +87,13 @@ class Log:
         return round_.build_global_model(1, "node0", Monotonic(1.0))
 
     def train(self, name: StudyName, *accuracies: float | None) -> None:
-        """Commit a round for each of these."""
+        """Commit one round for each accuracy."""
         for accuracy in accuracies:
             assert self.studies.apply_model(self.next(name, accuracy))
 
 
 def facts(studies: Studies) -> tuple[object, ...]:
-    """Return all that a node knows of its studies, to be compared with another node's."""
+    """Return a node's complete study state, for comparison with another node's."""
     of_each = [
         (state.stop_reason, state.lineage.best, state.lineage.last_evaluated) for state in studies.by_name.values()
     ]

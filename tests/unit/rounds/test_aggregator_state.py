@@ -1,4 +1,4 @@
-"""What a round has collected."""
+"""The aggregator's per-round state, and the log entry that it builds."""
 
 import msgspec
 
@@ -27,22 +27,22 @@ def _deliver(gathering: SealedCollector, number: int, token: bytes, refusal: str
     gathering.handle_event(update, NOW, is_open=True)
 
 
-def test_only_tokens_stand_for_members() -> None:
-    """Invented updates close no round early: without a token they stand for nobody, with one for one member."""
+def test_received_count_counts_distinct_tokens_only() -> None:
+    """Forged updates can't close a round early: those without a token don't count, and each token counts once."""
     collected, gathering = _opened()
     for number in range(1000):
         _deliver(gathering, number, b"", "no token")
     assert collected.received_count == 0
     for number in range(1000):
-        _deliver(gathering, number, b"one", "has another shape")
+        _deliver(gathering, number, b"one", "has the wrong shape")
     assert collected.received_count == 1
     _deliver(gathering, 1, b"one")
     _deliver(gathering, 2, b"one")
     assert (collected.received_count, collected.accepted_count) == (1, 1), "its token was used for another update"
 
 
-def test_whatever_samples_updates_claim_the_committed_entry_can_be_read() -> None:
-    """An entry that no node can read ends every node: one absurd count beside an honest one must not make it."""
+def test_entry_is_decodable_with_maximal_sample_counts() -> None:
+    """An undecodable entry would stop every node, so inflated sample counts must not produce one."""
     check_samples(MAX_SAMPLES)
     collected, gathering = _opened()
     gathering.accepted = {number.to_bytes(16): MAX_SAMPLES for number in range(100_000)}
@@ -51,8 +51,8 @@ def test_whatever_samples_updates_claim_the_committed_entry_can_be_read() -> Non
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(made), type=GlobalModel) == made
 
 
-def test_what_a_study_has_told_of_a_row_never_becomes_less() -> None:
-    """An absent site lags behind, and a rollback takes nothing back."""
+def test_reported_epsilon_never_decreases() -> None:
+    """An absent site lags behind, and a rollback does not refund privacy budget."""
     collected, _ = _opened()
     collected.plan = agenda(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
     collected.record_status("node1", UpdateReady(1, 1, epsilon=1.2))
@@ -65,8 +65,8 @@ def test_what_a_study_has_told_of_a_row_never_becomes_less() -> None:
     assert collected.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 2.0, "followers would reject more"
 
 
-def test_an_entry_names_the_key_of_the_updates_that_it_is_made_of() -> None:
-    """By that a node knows whether its own counted. A round that ends with an earlier model has counted none."""
+def test_entry_has_key_id_only_if_updates_were_aggregated() -> None:
+    """The key id tells a node whether its update was aggregated. A round that ends in a rollback aggregates none."""
     collected, gathering = _opened()
     assert collected.build_global_model(1, "node0", Monotonic(5.0), b"key").key_id == b""
     _deliver(gathering, 1, b"one")

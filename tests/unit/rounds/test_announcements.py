@@ -1,4 +1,4 @@
-"""What an opening says can always be sent, and settings without a quorum mean a majority."""
+"""Round announcements: the quorum, absent members, and values that must stay encodable."""
 
 import msgspec
 import pytest
@@ -38,28 +38,28 @@ def _opening(aggregator: Aggregator, now: float) -> RoundAnnouncement:
 
 
 @pytest.mark.parametrize(("members", "quorum"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
-def test_without_a_setting_the_quorum_is_a_majority(members: int, quorum: int) -> None:
+def test_default_quorum_is_majority(members: int, quorum: int) -> None:
     aggregator, now = _opened(members, Rounds())
     assert _opening(aggregator, now + 1).quorum == quorum
 
 
 @pytest.mark.parametrize(("members", "set_to", "quorum"), [(3, None, 5), (9, None, 5), (11, None, 6), (9, 7, 7)])
-def test_the_quorum_is_never_below_what_the_strategy_needs(members: int, set_to: int | None, quorum: int) -> None:
+def test_quorum_is_at_least_strategy_minimum(members: int, set_to: int | None, quorum: int) -> None:
     aggregator, now = _opened(members, Rounds(quorum=set_to), "krum")
     assert _opening(aggregator, now + 1).quorum == quorum
     aggregator.on_members_changed(frozenset({"node0", "node1"}), Monotonic(now + 2))
-    assert _opening(aggregator, now + 4).quorum == (set_to or 5), "fewer members do not weaken it"
+    assert _opening(aggregator, now + 4).quorum == (set_to or 5), "removing members does not lower it"
 
 
 @pytest.mark.parametrize("later", [1.0, 59.9])
-def test_the_seconds_left_are_never_negative(later: float) -> None:
+def test_announced_time_to_deadline_is_never_negative(later: float) -> None:
     aggregator, now = _opened(3, Rounds(deadline_s=60.0))
     opening = _opening(aggregator, now + later)
     assert 0.0 <= opening.deadline_s <= 60.0
     assert decode_statement(encode(opening)) == opening
 
 
-def test_a_member_that_is_heard_again_is_not_called_down_though_it_has_not_reported() -> None:
+def test_reconnected_member_is_not_announced_as_down_before_it_reports() -> None:
     absent = {"node1": "down", "node2": "stopped", "node3": "disk", "node4": "down"}
     aggregator, now = _opened(5, Rounds(), absent=absent)
     aggregator.on_live_peers_changed(frozenset({"node1", "node2", "node3"}), now)
@@ -68,7 +68,7 @@ def test_a_member_that_is_heard_again_is_not_called_down_though_it_has_not_repor
     assert opening.training == ("node0", "node1", "node2")
 
 
-def test_the_longest_deadline_that_a_configuration_allows_can_be_said() -> None:
+def test_announcement_with_maximum_deadline_round_trips() -> None:
     aggregator, now = _opened(3, Rounds(deadline_s=1e9))
     opening = _opening(aggregator, now + 1)
     assert decode_statement(encode(opening)) == opening

@@ -1,6 +1,6 @@
-"""The aggregator under events in any order and of any term: messages overtake each other, threads answer late.
+"""The aggregator under events in any order and from any term, as with reordered messages and late thread results.
 
-Whatever comes, it never raises, and what it asks for keeps invariants 3 and 4.
+It must never raise, and its actions must preserve invariants 3 and 4.
 """
 
 import math
@@ -28,7 +28,7 @@ MAJORITY = 2
 ROUNDS = st.integers(4, 6)
 TERMS = st.integers(1, 3)
 NAMES = ["m0", "m2", "m4", "m5", "m5b", "m6"]
-NEXT = st.sampled_from(["same study", "same study", "its tally", "another study", "nothing"])
+NEXT = st.sampled_from(["same study", "same study", "final evaluation", "another study", "nothing"])
 HEAD, OLD = model(4), model(2)
 GOOD = 0.5
 
@@ -38,19 +38,21 @@ def _digest(name: str) -> Digest:
 
 
 def _agenda(what: str, head: GlobalModel, round_: Round) -> RoundPlan | None:
-    """Return what may be next where the newest model is ``head``."""
+    """Return a plan of the given kind for the round after ``head``."""
     pace = Rounds(deadline_s=20.0, interval_s=1.0)
     if what == "nothing":
         return None
-    if what == "another study":  # it begins with m0
+    if what == "another study":  # its initial model is m0
         return replace(agenda(None, name="another", rounds=pace), round=round_)
     return replace(
-        agenda(head, name=head.study, rounds=pace), round=round_, kind="judge" if what == "its tally" else "train"
+        agenda(head, name=head.study, rounds=pace),
+        round=round_,
+        kind="judge" if what == "final evaluation" else "train",
     )
 
 
 def _way_back(head: EvaluatedModel) -> RollbackTarget | None:
-    """Find the head too bad below this accuracy."""
+    """Roll back if the head's accuracy is below the threshold."""
     return RollbackTarget(OLD, "it was better") if head.metrics.accuracy < GOOD else None
 
 
@@ -80,10 +82,10 @@ events = st.one_of(
 
 @dataclass
 class Watched:
-    """An aggregator, what it was told, and what it asked for since its round began.
+    """An aggregator with a record of its inputs and of its actions in the current round.
 
     Attributes:
-        wanted: the digest that ``BringBack`` asked for in this round; None if it makes a model, or a tally.
+        restoring: the digest that ``RestoreModel`` requested in this round; None in a training or evaluation round.
     """
 
     aggregator: Aggregator = field(init=False)
@@ -112,7 +114,7 @@ class Watched:
         )
 
     def feed(self, event: tuple[object, ...]) -> None:
-        """Pass one event in, and check what follows."""
+        """Apply one event, and check the resulting actions."""
         asked = self._pass(event)
         for action in asked:
             self._check(action)
@@ -144,7 +146,7 @@ class Watched:
             case ("good update", int(number)):
                 return self._update(number, self.round, self.head.digest, "")
             case ("made", int(term), int(round_), str(name)):
-                # Whatever comes late, the thread makes what it was asked for.
+                # The result may be late, but the thread always produces what was requested.
                 made = self._asked_for(name)
                 self.stored.add(made)
                 return aggregator.on_aggregated(self.term - term + 1, round_, AggregationResult(made), now)
@@ -187,7 +189,7 @@ class Watched:
         return []
 
     def _asked_for(self, new: str) -> Digest:
-        """Return what the thread answers with: a new model, unless an old one is wanted, or there is a tally."""
+        """Return the thread's result: a new model, except in a rollback or an evaluation round."""
         is_tally = self.agenda is not None and self.agenda.kind == "judge"
         return self.wanted or (self.head.digest if is_tally else _digest(new))
 
@@ -242,7 +244,7 @@ class Watched:
         assert proposed.is_tally is (self.agenda.kind == "judge" and self.wanted is None)
         if proposed.is_tally:
             assert before is not None
-            assert (proposed.version, proposed.digest) == (before.version, before.digest), "a tally makes no model"
+            assert (proposed.version, proposed.digest) == (before.version, before.digest), "evaluation adds no model"
             return
         assert proposed.version == (0 if before is None else before.version + 1)
         assert proposed.rolled_back_to == (None if before is None or self.wanted is None else OLD.version)
@@ -263,14 +265,14 @@ WHOLE_ROUND: list[tuple[object, ...]] = [
 
 
 @given(st.lists(events, max_size=60))
-def test_nothing_that_comes_breaks_a_promise(script: list[tuple[object, ...]]) -> None:
+def test_random_events_preserve_invariants(script: list[tuple[object, ...]]) -> None:
     watched = Watched()
     for event in script:
         watched.feed(event)
 
 
 @given(st.lists(st.lists(events, max_size=2), min_size=2 * len(WHOLE_ROUND), max_size=2 * len(WHOLE_ROUND)))
-def test_nothing_that_comes_between_the_steps_of_rounds_breaks_a_promise(
+def test_random_events_interleaved_with_full_rounds_preserve_invariants(
     between: list[list[tuple[object, ...]]],
 ) -> None:
     watched = Watched()
@@ -279,8 +281,8 @@ def test_nothing_that_comes_between_the_steps_of_rounds_breaks_a_promise(
             watched.feed(event)
 
 
-def test_the_watcher_sees_whole_rounds() -> None:
-    """The checks above must not pass because nothing ever happens."""
+def test_checker_observes_complete_round() -> None:
+    """Guards against the tests above passing vacuously."""
     watched = Watched()
     for event in WHOLE_ROUND[:-2]:
         watched.feed(event)

@@ -1,4 +1,4 @@
-"""Members that come and go in mid-round: who is waited for, and what a majority is."""
+"""Membership changes during a round: which nodes the aggregator waits for, and which count towards a majority."""
 
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.exchange.factory import create_collector
@@ -53,20 +53,20 @@ def is_proposed(actions: list[AggregatorAction]) -> bool:
 
 
 def store(aggregator: Aggregator, *numbers: int) -> bool:
-    """Say that these hold the proposed model; return whether it is proposed then."""
+    """Acknowledge the proposed model from these nodes; return whether it is then proposed to the log."""
     return any(
         is_proposed(aggregator.on_member_message(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers
     )
 
 
-def test_a_removed_node_is_not_waited_for() -> None:
+def test_round_does_not_wait_for_removed_node() -> None:
     aggregator = collecting(4)
     deliver(aggregator, 3)
     assert aggregator.phase is AggregatorPhase.COLLECTING
     assert Aggregate(1, 5) in aggregator.on_members_changed(nodes(0, 1, 2), NOW)
 
 
-def test_a_removed_node_that_could_not_train_is_not_told_of_any_more() -> None:
+def test_removed_node_disappears_from_wait_reason() -> None:
     aggregator = collecting(4)
     aggregator.on_member_message("node3", Participation(1, 5, "task"), NOW)
     assert "node3" in aggregator.wait_reason.reason
@@ -74,7 +74,7 @@ def test_a_removed_node_that_could_not_train_is_not_told_of_any_more() -> None:
     assert aggregator.wait_reason.reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"
 
 
-def test_a_removed_node_is_no_part_of_the_majority_that_stores() -> None:
+def test_removed_node_does_not_count_towards_storage_majority() -> None:
     aggregator = collecting(5)
     replicating(aggregator, 5)
     assert not store(aggregator, 4)
@@ -83,14 +83,14 @@ def test_a_removed_node_is_no_part_of_the_majority_that_stores() -> None:
     assert store(aggregator, 2)
 
 
-def test_a_removal_can_be_what_makes_a_majority() -> None:
+def test_removal_can_complete_storage_majority() -> None:
     aggregator = collecting(4)
     replicating(aggregator, 4)
     assert not store(aggregator, 1)
     assert is_proposed(aggregator.on_members_changed(nodes(0, 1, 2), NOW))
 
 
-def test_a_node_that_came_in_mid_round_is_asked_to_store_and_counts() -> None:
+def test_node_added_mid_round_receives_proposal_and_counts_towards_majority() -> None:
     aggregator = collecting(3)
     replicating(aggregator, 3)
     aggregator.on_members_changed(nodes(0, 1, 2, 3), NOW)
@@ -100,9 +100,9 @@ def test_a_node_that_came_in_mid_round_is_asked_to_store_and_counts() -> None:
     assert store(aggregator, 3)
 
 
-def test_a_leader_that_is_being_removed_does_not_count_itself() -> None:
+def test_leader_being_removed_does_not_count_itself() -> None:
     aggregator = collecting(3)
     aggregator.on_members_changed(nodes(1, 2), NOW)
     replicating(aggregator, 3)
-    assert not store(aggregator, 1), "one of the two that stay"
+    assert not store(aggregator, 1), "one of the two remaining members"
     assert store(aggregator, 2)

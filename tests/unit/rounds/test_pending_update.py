@@ -1,4 +1,4 @@
-"""When the kept update is forgotten, and whether it can have counted."""
+"""Discarding the pending update, with the key id that shows whether it may have been aggregated."""
 
 import pytest
 
@@ -16,23 +16,23 @@ KEPT = FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4"))
 
 
 @pytest.mark.parametrize(
-    ("committed", "forgotten"),
+    ("committed", "expected"),
     [
         (model(4, key_id=b"key"), []),
         (model(5, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"key")]),
         (model(6, key_id=b"key"), [DiscardUpdate(KEPT.update_id, b"")]),
-        # This ends its round too, and no update of it has counted.
+        # A rollback also ends the round, without aggregating any update.
         (model(5, rolled_back_to=3), [DiscardUpdate(KEPT.update_id, b"")]),
     ],
 )
-def test_the_key_under_which_updates_counted_goes_with_it(
-    committed: GlobalModel, forgotten: list[DiscardUpdate]
+def test_commit_discards_pending_update_with_key_id_of_its_round(
+    committed: GlobalModel, expected: list[DiscardUpdate]
 ) -> None:
     participant = Participant(KEPT, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
-    assert participant.on_model_committed(committed, NOW) == forgotten
+    assert participant.on_model_committed(committed, NOW) == expected
 
 
-def test_one_that_is_finished_too_late_counted_for_nobody() -> None:
+def test_update_finished_after_commit_is_discarded_without_key_id() -> None:
     participant = Participant(None, frozenset(), NOW, submitters=create_submitters(TransferTimeEstimate()))
     participant.on_model_committed(model(5), NOW)
     assert participant.on_trained(KEPT, NOW) == [DiscardUpdate(KEPT.update_id, b"")]

@@ -1,4 +1,4 @@
-"""A receipt's reason is written by another node, and goes to this node's log and terminals."""
+"""A receipt's rejection reason comes from another node, and reaches this node's log and terminals."""
 
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.exchange.factory import create_submitters
@@ -9,7 +9,7 @@ from appliance.rounds.participant import Participant
 from appliance.rounds.timing import TransferTimeEstimate
 
 
-def test_a_reason_can_not_steer_a_terminal_nor_begin_a_line() -> None:
+def test_control_characters_in_rejection_reason_are_replaced() -> None:
     now = Monotonic(1.0)
     participant = Participant(
         FinishedUpdate(bytes(16), "digits", 5, compute_digest(b"m4")),

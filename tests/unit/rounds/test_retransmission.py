@@ -1,4 +1,4 @@
-"""What is on its way is not sent or asked for again before it can have come."""
+"""Retries wait for the estimated transfer time of the data in flight."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def new_participant(kept: FinishedUpdate | None, stored: frozenset[Digest], tran
 def hear(
     participant: Participant, now: Monotonic = NOW, leader: str = "node0", term: int = 1
 ) -> list[ParticipantAction]:
-    """Let it hear a leader's key, and that a round is open."""
+    """Deliver a leader's key announcement and round announcement."""
     participant.on_key_announcement(LeaderKeyAnnouncement("c", leader, term, KEY_ID, KEY), now)
     opening = RoundAnnouncement(
         "c", leader, term, 5, 4, BASE, "digits", KEY_ID, 0, 5, 3, 600.0, SealingParameters(KEY, True, "float32")
@@ -39,7 +39,7 @@ def hear(
 def opened(
     kept: FinishedUpdate | None, stored: frozenset[Digest], transfer_s: float
 ) -> list[tuple[int, ParticipantAction]]:
-    """Return what a participant does in the 200 s after a round's opening, looked at each second."""
+    """Return a participant's actions in the 200 s after a round announcement, ticking once a second."""
     participant = new_participant(kept, stored, transfer_s)
     did = [
         (0, action)
@@ -52,7 +52,7 @@ def opened(
 
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
-def test_an_update_is_given_the_time_that_its_bytes_take(transfer_s: float) -> None:
+def test_update_retry_waits_for_transfer_time(transfer_s: float) -> None:
     sent = [
         second
         for second, action in opened(KEPT, frozenset({BASE}), transfer_s)
@@ -62,19 +62,19 @@ def test_an_update_is_given_the_time_that_its_bytes_take(transfer_s: float) -> N
 
 
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
-def test_so_is_a_model_that_was_asked_for(transfer_s: float) -> None:
+def test_model_fetch_retry_waits_for_transfer_time(transfer_s: float) -> None:
     asked = [second for second, action in opened(None, frozenset(), transfer_s) if isinstance(action, FetchModel)]
     assert asked[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
 
 
-def test_a_new_leader_is_asked_at_once_for_what_the_last_one_did_not_send() -> None:
+def test_missing_model_is_requested_from_new_leader_immediately() -> None:
     participant = new_participant(None, frozenset(), 60.0)
     for leader, term, at in (("node0", 1, NOW), ("node1", 2, Monotonic(1.0))):
         participant.on_leader_changed(at)
         assert FetchModel(BASE) in hear(participant, at, leader, term)
 
 
-def test_a_receipt_takes_no_longer_however_large_the_model_is() -> None:
+def test_wait_for_receipt_does_not_depend_on_model_size() -> None:
     participant = new_participant(KEPT, frozenset({BASE}), 60.0)
     hear(participant, NOW, "node0", 1)
     participant.on_submitter_event(sealed.TokenReceived(KEY), NOW)

@@ -1,4 +1,4 @@
-"""Which study the leader trains, and what a site approves by its policy."""
+"""Study scheduling, automatic approval, and prefetching of initial models."""
 
 from appliance.common.ids import Monotonic, StudyName
 from appliance.common.settings import Aggregation, Rounds
@@ -15,7 +15,7 @@ MEMBERS = ("node0", "node1", "node2")
 
 
 class Leader:
-    """Goes on with what it was told to work on last."""
+    """A scheduler together with the plan that it selected last."""
 
     def __init__(self, log: Log) -> None:
         self.turns = StudyScheduler(MEMBERS)
@@ -27,21 +27,21 @@ class Leader:
         return None if self._present is None else self._present.study.name
 
 
-def test_a_study_waits_until_enough_sites_have_approved_it() -> None:
+def test_study_is_scheduled_only_with_enough_approvals() -> None:
     log = Log()
     leader = Leader(log)
     assert leader.works_on() is None
     log.start("a")
     assert leader.works_on() is None
     log.ask("node9", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
-    assert leader.works_on() is None, "node9 is no member"
+    assert leader.works_on() is None, "node9 is not a member"
     log.ask("node2", SetApproval("a", log.studies.by_name["a"].digest, approves=True))
     assert leader.works_on() == "a"
     log.ask("node0", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
     assert leader.works_on() is None
 
 
-def test_how_many_sites_are_enough() -> None:
+def test_required_approvals_follow_quorum_and_strategy() -> None:
     log, turns = Log(), StudyScheduler(MEMBERS)
     log.start("a")
     log.start("b", rounds=Rounds(quorum=3))
@@ -49,17 +49,17 @@ def test_how_many_sites_are_enough() -> None:
     assert [turns.sites_needed(state) for state in log.studies.by_name.values()] == [2, 3, 3]
 
 
-def test_studies_train_in_the_order_in_which_they_were_started() -> None:
+def test_studies_run_in_start_order_without_preemption() -> None:
     log = Log()
     leader = Leader(log)
     log.start("late")
     for name in ("a", "b"):
         log.start(name, "node1", rounds=Rounds(last=1))
-    assert leader.works_on() == "a", "one that nobody has approved holds up no other"
+    assert leader.works_on() == "a", "an unapproved study blocks no other"
     log.train("a", None)
     log.ask("node1", SetApproval("late", log.studies.by_name["late"].digest, approves=True))
-    assert leader.works_on() == "a", "the present study goes on"
-    assert Leader(log).works_on() == "a", "so it does with another leader"
+    assert leader.works_on() == "a", "the current study continues"
+    assert Leader(log).works_on() == "a", "also under a new leader"
     log.train("a", None, None)
     assert leader.works_on() == "late"
     log.steer("late", "pause")
@@ -68,7 +68,7 @@ def test_studies_train_in_the_order_in_which_they_were_started() -> None:
     assert leader.works_on() == "b"
 
 
-def test_a_study_that_can_not_go_on_lets_the_next_one_finish() -> None:
+def test_blocked_study_is_deferred_until_next_one_stops() -> None:
     log = Log()
     leader = Leader(log)
     for name in ("a", "b"):
@@ -76,12 +76,12 @@ def test_a_study_that_can_not_go_on_lets_the_next_one_finish() -> None:
     assert leader.works_on() == "a"
     leader.turns.defer("a", NOW)
     assert leader.works_on() == "b"
-    assert leader.works_on(2 * DEFER_S) == "b", "a long training of b is not given up for another try of a"
+    assert leader.works_on(2 * DEFER_S) == "b", "b is not interrupted to retry a"
     log.steer("b", "pause")
     assert leader.works_on(2 * DEFER_S) == "a"
 
 
-def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> None:
+def test_blocked_studies_are_retried_in_rotation() -> None:
     log = Log()
     leader = Leader(log)
     for name in ("a", "b"):
@@ -93,14 +93,14 @@ def test_studies_that_all_can_not_go_on_are_tried_in_turn_and_for_a_while() -> N
     assert tried == "abbbaaabbb"
 
 
-# --- the policy of a site ---------------------------------------------------------------------------------------------
+# --- automatic approval and prefetching -------------------------------------------------------------------------------
 
 
 def _commit(studies: Studies, ask: SubmitRequest) -> None:
     studies.apply_change(CommittedChange(ask.id, "node1", 0.0, ask.change))
 
 
-def test_a_site_that_accepts_all_approves_one_study_after_the_other() -> None:
+def test_auto_approver_approves_studies_one_at_a_time() -> None:
     log, accepting = Log(), AutoApprover("node1")
     assert accepting.poll(log.studies, NOW) == []
     log.start("a")
@@ -112,22 +112,22 @@ def test_a_site_that_accepts_all_approves_one_study_after_the_other() -> None:
     assert accepting.poll(log.studies, NOW) == []
 
 
-def test_it_asks_again_for_the_same_until_that_is_committed() -> None:
+def test_auto_approver_retries_same_request_until_committed() -> None:
     log, accepting = Log(), AutoApprover("node1")
     log.start("a")
     asked = [ask for second in range(10) for ask in accepting.poll(log.studies, Monotonic(NOW + second))]
     assert len(asked) == 4, "at growing intervals"
-    assert len({ask.id for ask in asked}) == 1, "so it is done once"
+    assert len({ask.id for ask in asked}) == 1, "so it is applied once"
 
 
-def test_what_its_operator_decided_stays() -> None:
+def test_auto_approver_does_not_override_operator_refusal() -> None:
     log, accepting = Log(), AutoApprover("node1")
     log.start("a")
     log.ask("node1", SetApproval("a", log.studies.by_name["a"].digest, approves=False))
     assert accepting.poll(log.studies, NOW) == []
 
 
-def test_first_models_are_got_before_their_turn() -> None:
+def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
     log, ahead, turns = Log(), ModelPrefetcher(TransferTimeEstimate()), StudyScheduler(MEMBERS)
     for name in ("now", "next", "later"):
         log.start(name, "node1")
@@ -140,12 +140,12 @@ def test_first_models_are_got_before_their_turn() -> None:
         found = ahead.select(turns.runnable(log.studies), {firsts[name] for name in stored}, present)
         return None if found is None else found.study.name
 
-    assert [asks(), asks()] == ["next", "later"], "a model that nobody sends doesn't hold up the others"
+    assert [asks(), asks()] == ["next", "later"], "an unavailable model doesn't block the others"
     assert asks("next") == "later"
-    assert asks("next", "later") is None, "the present model comes anyway, and few sites want the last one"
+    assert asks("next", "later") is None, "the current model is fetched anyway, and the last study lacks approvals"
 
 
-def test_a_node_asks_ahead_once_in_a_round_and_again_in_a_long_one() -> None:
+def test_prefetch_is_due_once_per_round_and_again_after_interval() -> None:
     ahead = ModelPrefetcher(TransferTimeEstimate())
     times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + PREFETCH_INTERVAL_S)]
     assert [ahead.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

@@ -1,4 +1,4 @@
-"""What every node knows of all studies: it follows from the committed entries, and from nothing else."""
+"""The replicated state of all studies, which depends only on the committed entries."""
 
 import pytest
 from msgspec.structs import replace
@@ -21,10 +21,10 @@ def log() -> Log:
     return log
 
 
-# --- starting, deciding, steering -------------------------------------------------------------------------------------
+# --- starting, approving, pausing and stopping ------------------------------------------------------------------------
 
 
-def test_who_starts_a_study_has_approved_it() -> None:
+def test_starting_study_approves_it_for_starting_node() -> None:
     studies = Studies()
     assert not studies.has_history
     assert studies.apply_change(START)
@@ -33,22 +33,22 @@ def test_who_starts_a_study_has_approved_it() -> None:
     assert studies.has_history
 
 
-def test_of_two_studies_with_one_name_the_first_wins(log: Log) -> None:
+def test_second_study_with_same_name_is_rejected(log: Log) -> None:
     other = replace(STUDY, name="a", description="another one")
     refusal = log.ask("node2", StartStudy(other, FIRST))
     assert refusal.startswith("there is a study a already, started at node0")
     assert log.studies.by_name["a"].study.description == ""
 
 
-def test_a_site_decides_and_may_change_its_mind(log: Log) -> None:
+def test_site_can_change_its_approval(log: Log) -> None:
     digest = log.studies.by_name["a"].digest
     for approves in (True, False, True):
         assert log.ask("node1", SetApproval("a", digest, approves)) == ""
         assert log.studies.by_name["a"].approvals == {"node0": True, "node1": approves}
 
 
-def test_an_approval_is_for_the_study_that_the_operator_saw(log: Log) -> None:
-    """Meanwhile that one was deleted, and another one of its name wants something else."""
+def test_approval_with_stale_study_digest_is_rejected(log: Log) -> None:
+    """The reviewed study was deleted, and a different one was started under the same name."""
     seen = log.studies.by_name["a"].digest
     log.steer("a", "delete")
     log.start("a", training=Training(epochs=50))
@@ -56,7 +56,7 @@ def test_an_approval_is_for_the_study_that_the_operator_saw(log: Log) -> None:
     assert log.studies.by_name["a"].approvals == {"node0": True}
 
 
-def test_a_study_pauses_goes_on_and_ends(log: Log) -> None:
+def test_pause_resume_stop_and_delete_transitions(log: Log) -> None:
     story = [
         ("resume", "the study a is open already", "open", ""),
         ("pause", "", "paused", "an operator at node1 paused it"),
@@ -66,15 +66,15 @@ def test_a_study_pauses_goes_on_and_ends(log: Log) -> None:
         ("resume", "the study a is finished already", "finished", "an operator at node1 stopped it"),
         ("pause", "the study a is finished already", "finished", "an operator at node1 stopped it"),
     ]
-    for to, refusal, state, why in story:
+    for to, refusal, state, reason in story:
         assert log.steer("a", to) == refusal
         found = log.studies.by_name["a"]
-        assert (found.state, found.state_reason) == (state, why)
+        assert (found.state, found.state_reason) == (state, reason)
     assert log.steer("a", "delete") == ""
     assert log.studies.by_name == {}
 
 
-def test_what_is_not_there_can_not_be_decided_or_steered(log: Log) -> None:
+def test_request_for_unknown_study_is_rejected(log: Log) -> None:
     for change in (
         SetApproval("b", FIRST.digest, approves=True),
         SetStudyState("b", "pause"),
@@ -83,20 +83,20 @@ def test_what_is_not_there_can_not_be_decided_or_steered(log: Log) -> None:
         assert log.ask("node1", change) == "there is no study b; see p2pfl-node study list"
 
 
-def test_a_request_that_is_committed_twice_is_done_once() -> None:
-    """The leader died after it had committed it; the node asked the next one, and meanwhile the study was deleted."""
+def test_request_committed_twice_is_applied_once() -> None:
+    """The leader crashed after the commit, the node retried with the next leader, and the study was deleted between."""
     studies = Studies()
     assert studies.apply_change(START)
     assert studies.apply_change(CommittedChange(b"1" * 16, "node1", 6.0, SetStudyState("digits", "delete")))
     assert not studies.apply_change(START)
     assert studies.by_name == {}
-    assert studies.results[START.request] == "", "it was done"
+    assert studies.results[START.request] == "", "it succeeded"
 
 
 # --- models -----------------------------------------------------------------------------------------------------------
 
 
-def test_rounds_are_counted_over_all_studies_and_versions_within_one(log: Log) -> None:
+def test_rounds_are_numbered_globally_and_versions_per_study(log: Log) -> None:
     log.start("b")
     for name in ("a", "b", "a", "a", "b"):
         log.train(name, None)
@@ -106,25 +106,25 @@ def test_rounds_are_counted_over_all_studies_and_versions_within_one(log: Log) -
     assert (log.studies.latest, log.studies.next_round) == ("b", 5)
 
 
-def test_a_model_that_does_not_follow_is_left_out(log: Log) -> None:
+def test_model_that_does_not_extend_study_is_ignored(log: Log) -> None:
     log.train("a", None, None)
     right = log.next("a")
     before = log.studies.encode()
     wrong = {
-        "a round that was": replace(right, round=1),
-        "a round that skips": replace(right, round=3),
-        "another version": replace(right, version=3),
-        "another base": replace(right, base=compute_digest(b"another")),
-        "an unknown study": replace(right, study="b"),
-        "a tally of another model": replace(right, is_tally=True),
+        "past round": replace(right, round=1),
+        "skipped round": replace(right, round=3),
+        "wrong version": replace(right, version=3),
+        "wrong base": replace(right, base=compute_digest(b"another")),
+        "unknown study": replace(right, study="b"),
+        "evaluation of another model": replace(right, is_tally=True),
     }
-    assert [why for why, model in wrong.items() if log.studies.apply_model(model)] == []
+    assert [reason for reason, model in wrong.items() if log.studies.apply_model(model)] == []
     assert log.studies.encode() == before
     assert log.studies.apply_model(right)
 
 
 @pytest.mark.parametrize("rounds", [0, 2], ids=["first", "later"])
-def test_a_model_of_a_deleted_study_is_left_out_even_if_another_one_has_its_name(log: Log, rounds: int) -> None:
+def test_model_of_deleted_study_is_ignored_even_if_name_is_reused(log: Log, rounds: int) -> None:
     log.train("a", *[None] * rounds)
     late = log.next("a")
     log.steer("a", "delete")
@@ -140,7 +140,7 @@ def _kind(log: Log) -> RoundKind:
     return log.studies.build_plan(log.studies.by_name["a"]).kind
 
 
-def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_finished() -> None:
+def test_study_finishes_with_evaluation_round_after_last_training_round() -> None:
     log = Log()
     log.start("a", rounds=Rounds(last=2))
     log.train("a", None, 0.5)
@@ -150,14 +150,14 @@ def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_fin
     log.train("a", 0.9)
     found = log.studies.by_name["a"]
     assert (found.state, found.state_reason) == ("finished", "it has trained 2 rounds")
-    assert [model.version for model in found.lineage.models] == [0, 1, 2], "a tally makes no model"
+    assert [model.version for model in found.lineage.models] == [0, 1, 2], "an evaluation round adds no model"
     assert found.lineage.best is not None
     assert (found.lineage.best[0].version, found.lineage.best[1].accuracy) == (2, 0.9)
     assert list(log.studies.queue()) == []
 
 
 @pytest.mark.parametrize(
-    ("accuracy", "changes", "why"),
+    ("accuracy", "changes", "reason"),
     [
         (0.8, {"updates": 3}, "it has judged its model"),
         (0.8, {"updates": 2}, "it has judged its model at 2 of 3 sites"),
@@ -170,8 +170,8 @@ def test_after_its_last_round_a_tally_judges_the_last_model_and_the_study_is_fin
         (None, {}, "nobody could read what the sites had found; start another study that judges the model"),
     ],
 )
-def test_a_finished_model_is_judged_and_not_changed(
-    accuracy: float | None, changes: dict[str, object], why: str
+def test_evaluation_only_study_reports_outcome_and_adds_no_model(
+    accuracy: float | None, changes: dict[str, object], reason: str
 ) -> None:
     log = Log()
     log.start("a", initial="study:b", rounds=Rounds(last=0, patience=1))
@@ -183,11 +183,11 @@ def test_a_finished_model_is_judged_and_not_changed(
     assert agenda.refused == {"node2"}
     tally = replace(log.next("a", accuracy), members=3, **changes)
     assert log.studies.apply_model(tally)
-    assert (found.state, found.state_reason) == ("finished", why)
+    assert (found.state, found.state_reason) == ("finished", reason)
     assert (found.lineage.last_entry, len(found.lineage.models)) == (tally, 1)
 
 
-def test_before_a_finished_model_is_judged_nobody_describes_anything() -> None:
+def test_evaluation_only_study_skips_statistics_round() -> None:
     log = Log()
     privacy = Privacy(exchange="sum", trusted_sites=True)
     log.start("a", initial="study:b", rounds=Rounds(last=0), privacy=privacy, delivery=Delivery())
@@ -195,7 +195,7 @@ def test_before_a_finished_model_is_judged_nobody_describes_anything() -> None:
     assert _kind(log) == "judge"
 
 
-def test_a_study_ends_when_it_has_not_improved_for_long() -> None:
+def test_early_stopping_after_patience_rounds_without_improvement() -> None:
     log = Log()
     log.start("a", rounds=Rounds(patience=2))
     log.train("a", None, 0.5, 0.8, 0.7)
@@ -209,7 +209,7 @@ def test_a_study_ends_when_it_has_not_improved_for_long() -> None:
     )
 
 
-def test_to_go_back_to_the_best_model_again_and_again_is_no_progress() -> None:
+def test_rollbacks_to_best_model_do_not_reset_patience() -> None:
     log = Log()
     log.start("a", rounds=Rounds(patience=3))
     log.train("a", None, 0.5)
@@ -221,18 +221,18 @@ def test_to_go_back_to_the_best_model_again_and_again_is_no_progress() -> None:
     assert _kind(log) == "judge"
 
 
-def test_a_study_of_a_table_sums_up_its_columns_first_and_then_trains_as_often_as_it_says() -> None:
+def test_tabular_study_runs_statistics_round_before_training_rounds() -> None:
     log = Log()
     log.start("a", columns=3, rounds=Rounds(last=2))
     kinds = []
     while log.studies.by_name["a"].state == "open":
         kinds.append(_kind(log))
         log.train("a", None)
-    assert kinds == ["train", "describe", "train", "train", "judge"], "the first makes no round of training: it commits"
+    assert kinds == ["train", "describe", "train", "train", "judge"], "the first round only commits the initial model"
     assert log.studies.by_name["a"].state_reason == "it has trained 2 rounds"
 
 
-def test_whoever_goes_back_to_a_model_that_knows_no_columns_sums_them_up_again() -> None:
+def test_rollback_to_model_without_statistics_repeats_statistics_round() -> None:
     log = Log()
     log.start("a", columns=3)
     log.train("a", None, None, None)
@@ -242,10 +242,10 @@ def test_whoever_goes_back_to_a_model_that_knows_no_columns_sums_them_up_again()
     assert _kind(log) == "describe"
 
 
-# --- for one node -----------------------------------------------------------------------------------------------------
+# --- per-node queries and snapshots -----------------------------------------------------------------------------------
 
 
-def test_why_a_node_takes_no_part(log: Log) -> None:
+def test_exclusion_reason_explains_why_node_does_not_participate(log: Log) -> None:
     studies, digest = log.studies, log.studies.by_name["a"].digest
     assert studies.exclusion_reason("a", "node0") == ""
     assert studies.exclusion_reason("a", "node1").startswith("this site has not approved the study a")
@@ -257,7 +257,7 @@ def test_why_a_node_takes_no_part(log: Log) -> None:
     assert studies.exclusion_reason("a", "node0") == "the study a was deleted"
 
 
-def test_the_models_of_each_study_are_kept_until_it_is_deleted(log: Log) -> None:
+def test_study_models_are_retained_until_study_is_deleted(log: Log) -> None:
     log.start("b")
     rule = Models(keep=2, hourly=0, daily=0)
     made: list[GlobalModel] = []
@@ -265,13 +265,13 @@ def test_the_models_of_each_study_are_kept_until_it_is_deleted(log: Log) -> None
         log.train("a", None)
         made += log.studies.by_name["a"].lineage.models[-1:]
     assert log.studies.retained_models(rule) == {made[1].digest, made[2].digest, compute_digest(b"b")}, (
-        "b has none but its first"
+        "b has only its initial model"
     )
     log.steer("a", "delete")
     assert log.studies.retained_models(rule) == {compute_digest(b"b")}
 
 
-def test_a_snapshot_holds_all_of_it(log: Log) -> None:
+def test_snapshot_round_trips_all_study_state(log: Log) -> None:
     log.start("b", "node1", rounds=Rounds(last=1, watch="auroc"))
     log.train("b", None, 0.7, 0.9)
     log.train("a", None)

@@ -1,4 +1,4 @@
-"""Whatever is committed, all nodes know the same; also one that was down, and begins with a snapshot."""
+"""All nodes reach the same study state for any log, including a node that restarts from a snapshot."""
 
 from itertools import pairwise
 
@@ -29,7 +29,7 @@ REQUESTS = st.builds(
 )
 PROPOSALS = st.tuples(NAMES, st.sampled_from([None, 0.3, 0.5, 0.9]))
 LATE = st.integers(0, 5)
-"""What a leader proposed so many rounds ago: it was replaced meanwhile."""
+"""A stale proposal from this many rounds ago, by a leader that has since been replaced."""
 
 
 def _told(studies: Studies, entry: CommittedChange | GlobalModel) -> bool:
@@ -37,7 +37,7 @@ def _told(studies: Studies, entry: CommittedChange | GlobalModel) -> bool:
 
 
 def _check(studies: Studies) -> None:
-    """No lineage forks or goes back, and no two models are of one round."""
+    """Check that every lineage is a single chain, and that no two models share a round."""
     rounds: list[int] = []
     for found in studies.by_name.values():
         for before, after in pairwise(found.lineage.entries):
@@ -50,7 +50,9 @@ def _check(studies: Studies) -> None:
 
 
 @given(st.lists(st.one_of(REQUESTS, PROPOSALS, PROPOSALS, LATE), max_size=60), st.integers(0, 60))
-def test_all_nodes_know_the_same(story: list[CommittedChange | tuple[str, float | None] | int], cut: int) -> None:
+def test_replicas_agree_for_any_history_and_snapshot_point(
+    story: list[CommittedChange | tuple[str, float | None] | int], cut: int
+) -> None:
     leader, other = Log(), Studies()
     proposed: list[GlobalModel] = []
     for number, step in enumerate(story):

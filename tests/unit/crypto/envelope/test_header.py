@@ -1,4 +1,4 @@
-"""The header alone: parse(format(x)) is x, and only legal headers exist."""
+"""The envelope header: round trip, and rejection of invalid headers."""
 
 import pytest
 from hypothesis import given
@@ -25,7 +25,7 @@ def _headers(draw: st.DrawFn) -> Header:
 
 
 @given(header=_headers(), tail=st.binary(max_size=20))
-def test_a_formatted_header_parses_with_and_without_a_tail(header: Header, tail: bytes) -> None:
+def test_header_round_trips_with_and_without_trailing_bytes(header: Header, tail: bytes) -> None:
     formatted = format_header(header)
     assert len(formatted) == header.size
     assert parse_header(formatted) == header
@@ -33,14 +33,14 @@ def test_a_formatted_header_parses_with_and_without_a_tail(header: Header, tail:
 
 
 @given(header=_headers(), data=st.data())
-def test_a_cut_header_is_refused(header: Header, data: st.DataObject) -> None:
+def test_truncated_header_is_rejected(header: Header, data: st.DataObject) -> None:
     formatted = format_header(header)
-    with pytest.raises(RemoteError, match="cut short"):
+    with pytest.raises(RemoteError, match="truncated"):
         parse_header(formatted[: data.draw(st.integers(0, len(formatted) - 1))])
 
 
 @given(content=st.binary(max_size=700))
-def test_rubbish_raises_nothing_else(content: bytes) -> None:
+def test_random_bytes_parse_or_raise_remote_error(content: bytes) -> None:
     for proposed in (content, b"p2pE\x01" + content):
         try:
             parsed = parse_header(proposed)
@@ -59,6 +59,8 @@ def test_rubbish_raises_nothing_else(content: bytes) -> None:
         (EnvelopeKind.TO_LEADER, 0, bytes(31), bytes(256)),
     ],
 )
-def test_our_own_illegal_header_is_a_bug(kind: EnvelopeKind, term: int, key_id: bytes, wrapped: bytes) -> None:
+def test_formatting_invalid_header_raises_value_error(
+    kind: EnvelopeKind, term: int, key_id: bytes, wrapped: bytes
+) -> None:
     with pytest.raises(ValueError, match=r"not allowed|out of range|wrong length"):
         format_header(Header(kind=kind, term=term, round=0, key_id=key_id, salt=bytes(16), wrapped=wrapped))

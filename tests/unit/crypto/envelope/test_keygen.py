@@ -1,4 +1,4 @@
-"""When the pool's child makes a key: at once, or when nothing is ordered for a moment."""
+"""The key generation process serves urgent requests at once, and others after an idle delay."""
 
 import subprocess
 import sys
@@ -14,13 +14,13 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 from appliance.crypto.envelope.key_pool import _read_key
 from appliance.crypto.envelope.keygen import IDLE_DELAY_S, LONG, SHORT, SHORT_BITS
 
-_CHILD = "from appliance.crypto.envelope import keymaker; keymaker.REST_S = {rest_s}; keymaker.main()"
+_CHILD = "from appliance.crypto.envelope import keygen; keygen.IDLE_DELAY_S = {delay_s}; keygen.main()"
 
 
 @contextmanager
-def child(rest_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
-    """Start one that rests for so long; give its input and its output."""
-    command = [sys.executable, "-c", _CHILD.format(rest_s=rest_s), "3072"]
+def child(delay_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+    """Start the process with the given idle delay, and yield its stdin and stdout."""
+    command = [sys.executable, "-c", _CHILD.format(delay_s=delay_s), "3072"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -30,7 +30,7 @@ def child(rest_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
             process.kill()
 
 
-def test_a_key_for_later_is_made_after_a_rest() -> None:
+def test_background_request_is_served_after_idle_delay() -> None:
     with child(IDLE_DELAY_S) as (orders, keys):
         began = time.monotonic()
         orders.write(LONG * 2)
@@ -40,7 +40,7 @@ def test_a_key_for_later_is_made_after_a_rest() -> None:
 
 
 @pytest.mark.timeout(60)
-def test_a_key_for_now_waits_for_no_rest_nor_do_those_before_it() -> None:
+def test_urgent_request_skips_idle_delay_and_flushes_earlier_requests() -> None:
     with child(3600.0) as (orders, keys):
         orders.write(LONG.upper())
         assert _read_key(keys)
@@ -49,7 +49,7 @@ def test_a_key_for_now_waits_for_no_rest_nor_do_those_before_it() -> None:
         assert all(_read_key(keys) for _ in range(2))
 
 
-def test_each_kind_has_its_size() -> None:
+def test_each_key_kind_has_expected_size() -> None:
     with child(0.0) as (orders, keys):
         orders.write(SHORT + LONG)
         for kind, bits in ((SHORT, SHORT_BITS), (LONG, 3072)):
@@ -61,7 +61,7 @@ def test_each_kind_has_its_size() -> None:
             assert key.key_size == bits
 
 
-def test_it_ends_with_its_input() -> None:
+def test_process_exits_when_stdin_closes() -> None:
     with child(3600.0) as (orders, keys):
         orders.write(LONG)
         orders.close()

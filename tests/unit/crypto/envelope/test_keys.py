@@ -1,4 +1,4 @@
-"""Keys' ids, peers' public keys, and the pool."""
+"""Key ids, validation of peers' public keys, and the RSA key pool."""
 
 import contextlib
 import errno
@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from appliance.common.errors import ApplianceError, RemoteError
-from appliance.crypto.envelope import key_pool as pool_module
+from appliance.crypto.envelope import key_pool
 from appliance.crypto.envelope.key_pool import RsaKeyPool
 from appliance.crypto.envelope.keygen import LONG, SHORT, SHORT_BITS
 from appliance.crypto.envelope.keys import (
@@ -36,29 +36,29 @@ BITS = 2048
 def _wait_for(condition: Callable[[], bool], bound_s: float = 60.0) -> None:
     end = time.monotonic() + bound_s
     while not condition():
-        assert time.monotonic() < end, "the condition did not come true"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         os.sched_yield()
 
 
-def test_a_public_key_survives_its_encoding() -> None:
+def test_public_key_round_trips_through_der() -> None:
     key = rsa.generate_private_key(public_exponent=65537, key_size=BITS)
     der = public_der(key)
     assert public_der(load_rsa_public_key(der)) == der == public_der(key.public_key())
     assert len(public_key_id(der)) == len(round_key_id(bytes(32))) == 32
 
 
-def test_other_public_keys_are_refused() -> None:
+def test_invalid_public_keys_are_rejected() -> None:
     good = public_der(rsa.generate_private_key(public_exponent=65537, key_size=BITS))
     elliptic = ec.generate_private_key(ec.SECP256R1()).public_key()
     odd = rsa.generate_private_key(public_exponent=3, key_size=BITS)
-    small = rsa.generate_private_key(public_exponent=65537, key_size=1024)  # noqa: S505 - to be refused
+    small = rsa.generate_private_key(public_exponent=65537, key_size=1024)  # noqa: S505 - must be rejected
     numbers = RSA.public_key().public_numbers()
     modulus = numbers.n.to_bytes(BITS // 8, "big")
     even = public_der(RSA).replace(modulus, modulus[:-1] + bytes([modulus[-1] - 1]))
     for der, reason in [
         (even, "modulus is even"),
-        (b"", "is not one"),
-        (good[:-1], "is not one"),
+        (b"", "not valid DER"),
+        (good[:-1], "not valid DER"),
         (elliptic.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), "not RSA"),
         (public_der(odd), "exponent"),
         (public_der(small), "not RSA of 2048"),
@@ -67,7 +67,7 @@ def test_other_public_keys_are_refused() -> None:
             load_rsa_public_key(der)
 
 
-def test_the_pool_fills_and_gives_no_key_twice() -> None:
+def test_pool_refills_and_never_returns_key_twice() -> None:
     with RsaKeyPool(3, BITS) as pool:
         _wait_for(lambda: pool.available == 3)
         taken = [pool.acquire_reply_key() for _ in range(6)]
@@ -79,7 +79,7 @@ def test_the_pool_fills_and_gives_no_key_twice() -> None:
 
 
 class _NeverRefilled(RsaKeyPool):
-    """Its orders after the first two, one of each kind, are noted, and not carried out."""
+    """Records all key requests, but executes only the first two (one of each kind)."""
 
     def __init__(self, size: int) -> None:
         super().__init__(size, BITS)
@@ -91,7 +91,7 @@ class _NeverRefilled(RsaKeyPool):
         self.orders.append(kinds)
 
 
-def test_only_a_pool_that_is_low_is_in_a_hurry() -> None:
+def test_pool_sends_urgent_requests_only_when_low() -> None:
     with _NeverRefilled(5) as pool:
         _wait_for(lambda: pool.available == 5 and len(pool._keys[LONG]) == 2)
         for _ in range(4):
@@ -103,7 +103,7 @@ def test_only_a_pool_that_is_low_is_in_a_hurry() -> None:
     assert pool.orders == [*first, SHORT, SHORT, *[SHORT.upper()] * 3, LONG, LONG]
 
 
-def test_what_guards_by_itself_is_a_long_key_and_no_other_is() -> None:
+def test_only_long_keys_use_configured_key_size() -> None:
     with RsaKeyPool(1, 3072) as pool:
         sizes = [
             pool.acquire_long_key().rsa.key_size,
@@ -114,7 +114,7 @@ def test_what_guards_by_itself_is_a_long_key_and_no_other_is() -> None:
     assert sizes == [3072, SHORT_BITS, SHORT_BITS]
 
 
-def test_closing_is_prompt_even_while_a_key_is_made() -> None:
+def test_pool_closes_promptly_during_key_generation() -> None:
     with RsaKeyPool(50, 4096) as pool:
         _wait_for(lambda: pool._child is not None)
         start = time.monotonic()
@@ -122,7 +122,7 @@ def test_closing_is_prompt_even_while_a_key_is_made() -> None:
     assert not pool._thread.is_alive()
 
 
-def test_a_dead_child_costs_no_key(caplog: pytest.LogCaptureFixture) -> None:
+def test_pool_keeps_serving_keys_after_child_is_killed(caplog: pytest.LogCaptureFixture) -> None:
     with RsaKeyPool(1, BITS) as pool:
         _wait_for(lambda: pool.available == 1)
         child = pool._child
@@ -131,25 +131,25 @@ def test_a_dead_child_costs_no_key(caplog: pytest.LogCaptureFixture) -> None:
         _wait_for(lambda: pool._child is None)
         assert all(pool.acquire_reply_key().rsa.key_size == SHORT_BITS for _ in range(2))
         assert all(pool.acquire_long_key().rsa.key_size == BITS for _ in range(3))
-    assert "the process that makes keys does not run (it ended)" in caplog.text
+    assert "key generation process is not running (it exited)" in caplog.text
 
 
-def test_a_child_that_cant_start_is_a_fault_until_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    start = pool_module._start_child
+def test_pool_reports_fault_until_child_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = key_pool._start_child
 
     def refuse(_: int) -> subprocess.Popen[bytes]:
         raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
 
-    monkeypatch.setattr(pool_module, "_RESTART_DELAY_S", 0.05)
-    monkeypatch.setattr(pool_module, "_start_child", refuse)
+    monkeypatch.setattr(key_pool, "_RESTART_DELAY_S", 0.05)
+    monkeypatch.setattr(key_pool, "_start_child", refuse)
     with RsaKeyPool(1, BITS) as pool:
-        _wait_for(lambda: "does not run (Resource temporarily unavailable)" in pool.fault)
-        monkeypatch.setattr(pool_module, "_start_child", start)
+        _wait_for(lambda: "not running (Resource temporarily unavailable)" in pool.fault)
+        monkeypatch.setattr(key_pool, "_start_child", start)
         assert pool.acquire_reply_key().rsa.key_size == SHORT_BITS
         assert pool.fault == ""
 
 
-def test_a_sealed_key_of_the_pool_is_a_sound_one() -> None:
+def test_pool_key_is_consistent_rsa_key() -> None:
     with RsaKeyPool(1, BITS) as pool:
         _wait_for(lambda: pool.available == 1)
         numbers = pool.acquire_long_key().rsa.private_numbers()
@@ -159,7 +159,7 @@ def test_a_sealed_key_of_the_pool_is_a_sound_one() -> None:
 RSA = rsa.generate_private_key(public_exponent=65537, key_size=BITS)
 
 
-def test_a_hybrid_key_survives_its_encoding() -> None:
+def test_hybrid_public_key_round_trips() -> None:
     key = build_private_key(RSA, "rsa+mlkem768")
     encoding = key.recipient.encoding
     assert len(encoding) == len(public_der(RSA)) + 1184
@@ -167,12 +167,12 @@ def test_a_hybrid_key_survives_its_encoding() -> None:
     assert key.recipient.id != build_private_key(RSA, "rsa").recipient.id
 
 
-def test_no_suite_is_taken_for_the_other() -> None:
-    """Or a leader could have everybody seal to RSA alone."""
+def test_key_of_other_cipher_suite_is_rejected() -> None:
+    """Otherwise a leader could downgrade all members to RSA-only encryption."""
     plain, hybrid = (build_private_key(RSA, suite).recipient.encoding for suite in ("rsa", "rsa+mlkem768"))
-    with pytest.raises(RemoteError, match="is not of the kind rsa\\+mlkem768 that this cluster uses"):
+    with pytest.raises(RemoteError, match=r"suite rsa\+mlkem768$"):
         load_recipient(plain, "rsa+mlkem768")
-    with pytest.raises(RemoteError, match="is not of the kind rsa that this cluster uses"):
+    with pytest.raises(RemoteError, match=r"suite rsa$"):
         load_recipient(hybrid, "rsa")
     for cut in (hybrid[:-1], hybrid + b"x"):
         with pytest.raises(RemoteError, match="its ML-KEM part is not valid"):
@@ -180,20 +180,20 @@ def test_no_suite_is_taken_for_the_other() -> None:
 
 
 @given(st.binary(max_size=2048), st.sampled_from(["rsa", "rsa+mlkem768"]))
-def test_rubbish_is_no_key_and_raises_nothing_else(content: bytes, suite: Suite) -> None:
+def test_loading_random_bytes_as_key_raises_only_remote_error(content: bytes, suite: Suite) -> None:
     for encoding in (content, public_der(RSA) + content, public_der(RSA)[:40] + content):
         with contextlib.suppress(RemoteError):
             load_recipient(encoding, suite)
 
 
-def test_who_takes_from_an_empty_pool_waits_for_the_child() -> None:
+def test_acquire_from_empty_pool_waits_for_child() -> None:
     with RsaKeyPool(1, BITS) as pool:
         taken = [pool.acquire_long_key() for _ in range(4)]
         assert len({key.recipient.id for key in taken}) == 4
         assert pool.longest_wait_s > 0.0
 
 
-def test_a_pool_that_is_closed_keeps_nobody_waiting() -> None:
+def test_closing_pool_wakes_waiting_threads() -> None:
     with RsaKeyPool(1, 4096) as pool:
         waiting = threading.Thread(target=lambda: errors.append(_error_of(pool)))
         errors: list[ApplianceError] = []
@@ -209,4 +209,4 @@ def _error_of(pool: RsaKeyPool) -> ApplianceError:
         pool.acquire_long_key()
     except ApplianceError as error:
         return error
-    return ApplianceError("it had a key after all")
+    return ApplianceError("a key was available")

@@ -1,4 +1,4 @@
-"""All updates of a round have one length."""
+"""Padding gives all updates of a round the same length."""
 
 import pytest
 from hypothesis import given
@@ -13,7 +13,7 @@ def _padded(length: int, *message: bytes) -> bytes:
 
 
 @given(st.binary(max_size=3000), st.integers(0, 3000), st.integers(0, 5000))
-def test_padded_content_holds_its_message_in_parts_or_whole(message: bytes, cut: int, room: int) -> None:
+def test_padding_round_trips_for_whole_and_split_message(message: bytes, cut: int, room: int) -> None:
     length = len(message) + LENGTH_BYTES + room
     content = _padded(length, message)
     assert len(content) == length
@@ -22,23 +22,23 @@ def test_padded_content_holds_its_message_in_parts_or_whole(message: bytes, cut:
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_content_or_refused(content: bytes) -> None:
+def test_unpad_accepts_only_canonical_padding(content: bytes) -> None:
     try:
         message = bytes(unpad(content))
     except RemoteError:
         return
-    assert _padded(len(content), message) == content  # one content has one encoding
+    assert _padded(len(content), message) == content  # the encoding is unique
 
 
 @pytest.mark.parametrize("weights", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 1_567_336])
-def test_what_stands_beside_the_weights_fits_and_does_not_show(weights: int) -> None:
+def test_padded_length_fits_metadata_and_hides_its_size(weights: int) -> None:
     length = padded_length(weights)
     assert length % BLOCK_BYTES == 0
     assert length - weights >= BLOCK_BYTES
     assert {len(_padded(length, bytes(weights + beside))) for beside in (900, 3000)} == {length}
 
 
-def test_a_message_that_does_not_fit_is_the_callers_mistake() -> None:
+def test_padding_oversized_message_raises_value_error() -> None:
     with pytest.raises(ValueError, match="can't be padded"):
         pad(107, bytes(60), bytes(40))
 
@@ -46,13 +46,13 @@ def test_a_message_that_does_not_fit_is_the_callers_mistake() -> None:
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"", "cut short"),
-        (bytes(7), "cut short"),
-        ((9).to_bytes(8, "big") + bytes(8), "cut short"),
-        ((2**64 - 1).to_bytes(8, "big"), "cut short"),
-        ((1).to_bytes(8, "big") + b"m\0\0x", "not empty"),
+        (b"", "truncated"),
+        (bytes(7), "truncated"),
+        ((9).to_bytes(8, "big") + bytes(8), "truncated"),
+        ((2**64 - 1).to_bytes(8, "big"), "truncated"),
+        ((1).to_bytes(8, "big") + b"m\0\0x", "not all zeros"),
     ],
 )
-def test_refusals(content: bytes, reason: str) -> None:
+def test_unpad_rejects_truncated_content_and_nonzero_padding(content: bytes, reason: str) -> None:
     with pytest.raises(RemoteError, match=reason):
         unpad(content)

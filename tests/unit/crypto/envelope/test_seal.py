@@ -1,4 +1,4 @@
-"""Envelopes: what is sealed opens, and nothing else does (docs/internals/protocol.md, section 2)."""
+"""Envelopes decrypt only unmodified and with the right key (docs/internals/protocol.md, section 2)."""
 
 from pathlib import Path
 from typing import Any
@@ -38,7 +38,7 @@ def _payload(length: int) -> bytes:
     kind=st.sampled_from([EnvelopeKind.TO_LEADER, EnvelopeKind.TO_PARTICIPANT]),
     term=NUMBERS,
 )
-def test_what_is_sealed_to_a_key_opens_with_it(payload: bytes, kind: EnvelopeKind, term: int) -> None:
+def test_envelope_round_trips_with_recipient_key(payload: bytes, kind: EnvelopeKind, term: int) -> None:
     envelope = seal_parts([payload], PRIVATE.recipient, kind=kind, term=term, round=9)
     header = parse_header(envelope)
     assert (header.kind, header.term, header.round) == (kind, term, 9)
@@ -48,7 +48,7 @@ def test_what_is_sealed_to_a_key_opens_with_it(payload: bytes, kind: EnvelopeKin
 
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("wrap", [bytes, bytearray, memoryview])
-def test_payloads_of_every_chunk_count_open(length: int, wrap: Any) -> None:
+def test_payloads_round_trip_at_chunk_boundaries(length: int, wrap: Any) -> None:
     payload = _payload(length)
     envelope = seal_parts([wrap(payload)], PRIVATE.recipient, kind=EnvelopeKind.TO_LEADER, term=1, round=1)
     assert len(envelope) == 72 + 256 + length + TAG_BYTES * max(1, -(-length // CHUNK_BYTES))
@@ -56,7 +56,7 @@ def test_payloads_of_every_chunk_count_open(length: int, wrap: Any) -> None:
     assert open_under_key(seal_under_key(wrap(payload), ROUND_KEY, term=1, round=1), ROUND_KEY) == payload
 
 
-def test_two_seals_of_one_payload_share_no_byte_of_content() -> None:
+def test_sealing_same_payload_twice_gives_different_ciphertexts() -> None:
     first, second = (seal_under_key(bytes(64), ROUND_KEY, term=1, round=1)[72:] for _ in range(2))
     assert not any(a == b for a, b in zip([first[:16], first[16:32]], [second[:16], second[16:32]], strict=True))
 
@@ -67,7 +67,7 @@ SMALL_PROPOSED = seal_under_key(_payload(100), ROUND_KEY, term=5, round=6)
 
 @settings(max_examples=400)
 @given(offset=st.integers(0, len(SMALL) - 1), mask=st.integers(1, 255))
-def test_any_changed_byte_is_refused(offset: int, mask: int) -> None:
+def test_envelope_with_modified_byte_is_rejected(offset: int, mask: int) -> None:
     changed = bytearray(SMALL)
     changed[offset] ^= mask
     with pytest.raises(RemoteError):
@@ -76,14 +76,14 @@ def test_any_changed_byte_is_refused(offset: int, mask: int) -> None:
 
 @settings(max_examples=400)
 @given(offset=st.integers(0, len(SMALL_PROPOSED) - 1), mask=st.integers(1, 255))
-def test_any_changed_byte_of_a_proposed_is_refused(offset: int, mask: int) -> None:
+def test_round_key_envelope_with_modified_byte_is_rejected(offset: int, mask: int) -> None:
     changed = bytearray(SMALL_PROPOSED)
     changed[offset] ^= mask
     with pytest.raises(RemoteError):
         open_under_key(changed, ROUND_KEY)
 
 
-def test_every_cut_and_every_tail_is_refused() -> None:
+def test_truncated_or_extended_envelope_is_rejected() -> None:
     for length in range(len(SMALL)):
         with pytest.raises(RemoteError):
             open_envelope(SMALL[:length], PRIVATE)
@@ -93,7 +93,7 @@ def test_every_cut_and_every_tail_is_refused() -> None:
 
 
 @given(content=st.binary(max_size=2000))
-def test_rubbish_is_refused(content: bytes) -> None:
+def test_random_bytes_are_rejected(content: bytes) -> None:
     for envelope in (content, SMALL[:72] + content, SMALL[:328] + content):
         with pytest.raises(RemoteError):
             open_envelope(envelope, PRIVATE)
@@ -107,7 +107,7 @@ def _chunks(envelope: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("order", "what"),
+    ("order", "description"),
     [
         ([0, 1], "last chunk dropped"),
         ([1, 0, 2], "two chunks swapped"),
@@ -117,7 +117,7 @@ def _chunks(envelope: bytes) -> list[bytes]:
         ([2], "the last chunk alone"),
     ],
 )
-def test_moved_chunks_are_refused(order: list[int], what: str) -> None:
+def test_dropped_reordered_or_duplicated_chunks_are_rejected(order: list[int], description: str) -> None:
     envelope = seal_under_key(_payload(3 * CHUNK_BYTES), ROUND_KEY, term=1, round=1)
     chunks = _chunks(envelope)
     moved = envelope[:72] + b"".join(chunks[number] for number in order)
@@ -125,19 +125,19 @@ def test_moved_chunks_are_refused(order: list[int], what: str) -> None:
         open_under_key(moved, ROUND_KEY)
 
 
-def test_an_empty_last_chunk_is_refused_by_its_length() -> None:
+def test_empty_last_chunk_is_rejected_by_length() -> None:
     envelope = seal_under_key(_payload(CHUNK_BYTES), ROUND_KEY, term=1, round=1)
     with pytest.raises(RemoteError, match="last chunk is empty"):
         open_under_key(envelope + bytes(TAG_BYTES), ROUND_KEY)
 
 
-def test_the_header_of_one_envelope_does_not_fit_another() -> None:
+def test_header_from_other_envelope_fails_authentication() -> None:
     other = seal_under_key(_payload(100), ROUND_KEY, term=5, round=7)
     with pytest.raises(RemoteError, match="not authentic"):
         open_under_key(other[:72] + SMALL_PROPOSED[72:], ROUND_KEY)
 
 
-def test_an_envelope_for_another_key_is_refused_before_any_work() -> None:
+def test_envelope_for_other_key_is_rejected_before_decryption() -> None:
     other = PrivateKey(generate_private_key(public_exponent=65537, key_size=2048))
     with pytest.raises(RemoteError, match="sealed to another key"):
         open_envelope(SMALL, other)
@@ -150,7 +150,7 @@ def test_an_envelope_for_another_key_is_refused_before_any_work() -> None:
 
 
 @given(st.lists(st.sampled_from([0, 1, 7, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1]), max_size=5))
-def test_parts_are_sealed_as_the_whole_would_be(lengths: list[int]) -> None:
+def test_sealing_parts_is_equivalent_to_sealing_concatenation(lengths: list[int]) -> None:
     parts = [_payload(length) for length in lengths]
     envelope = seal_parts(parts, PRIVATE.recipient, kind=EnvelopeKind.TO_LEADER, term=1, round=2)
     assert open_envelope(envelope, PRIVATE) == b"".join(parts)
@@ -159,6 +159,6 @@ def test_parts_are_sealed_as_the_whole_would_be(lengths: list[int]) -> None:
     )
 
 
-def test_a_round_key_of_a_wrong_size_is_our_own_mistake() -> None:
+def test_round_key_of_wrong_size_raises_value_error() -> None:
     with pytest.raises(ValueError, match="32 bytes"):
         seal_under_key(b"", b"short", term=1, round=1)

@@ -1,4 +1,4 @@
-"""Parts of an envelope's payload: those that were sealed, each chunk opened once, and nothing that was changed."""
+"""Random access to an envelope's payload: each chunk is authenticated, and decrypted once in a sequential read."""
 
 import pytest
 from hypothesis import given
@@ -20,7 +20,7 @@ def payload(length: int) -> bytes:
 
 
 class Kept:
-    """An envelope somewhere, and what was read of it."""
+    """An in-memory envelope that records which ranges are read."""
 
     def __init__(self, length: int) -> None:
         self.envelope = bytearray(seal_content([payload(length)], KEY, HEADER))
@@ -35,7 +35,7 @@ class Kept:
 
 
 @given(st.sampled_from(LENGTHS), st.data())
-def test_any_part_is_that_of_the_payload(length: int, data: st.DataObject) -> None:
+def test_reader_returns_any_range_of_payload(length: int, data: st.DataObject) -> None:
     reader = Kept(length).reader()
     for _ in range(3):
         start = data.draw(st.integers(0, length))
@@ -43,7 +43,7 @@ def test_any_part_is_that_of_the_payload(length: int, data: st.DataObject) -> No
         assert reader.read(start, stop) == payload(length)[start:stop]
 
 
-def test_reading_on_reads_and_opens_each_chunk_once() -> None:
+def test_sequential_read_loads_each_chunk_once() -> None:
     kept = Kept(3 * CHUNK_BYTES - 5)
     reader = kept.reader()
     step = CHUNK_BYTES // 3
@@ -56,7 +56,7 @@ def test_reading_on_reads_and_opens_each_chunk_once() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_a_changed_chunk_gives_nothing_and_the_others_all(number: int) -> None:
+def test_corrupted_chunk_is_rejected_and_other_chunks_stay_readable(number: int) -> None:
     kept = Kept(3 * CHUNK_BYTES)
     kept.envelope[HEADER.size + number * SEALED_CHUNK_BYTES + 99] ^= 1
     reader = kept.reader()
@@ -69,7 +69,7 @@ def test_a_changed_chunk_gives_nothing_and_the_others_all(number: int) -> None:
             assert reader.read(part.start, part.stop) == payload(3 * CHUNK_BYTES)[part]
 
 
-def test_a_chunk_in_another_ones_place_is_refused() -> None:
+def test_swapped_chunks_are_rejected() -> None:
     kept = Kept(3 * CHUNK_BYTES)
     start = HEADER.size
     (

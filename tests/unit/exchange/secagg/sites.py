@@ -1,4 +1,4 @@
-"""Sites that sum their updates, without a network: each has a disk, and all say the same things to one another."""
+"""Sites that run secure aggregation without a network. Each has its own storage, and all see the same messages."""
 
 import secrets
 from collections.abc import Mapping, Sequence
@@ -33,7 +33,7 @@ NO_BASE = compute_digest(b"")
 def agreed(
     members: Sequence[NodeName], holders: Sequence[NodeName], threshold: int, base: Digest = NO_BASE
 ) -> dict[NodeName, MaskAgreement]:
-    """Return the agreements of all holders, after they have asked and answered."""
+    """Run key agreement and seed sharing; return the state of each share holder."""
     names = tuple(sorted(holders))
     roster = Cohort("c", names[0], 1, "loans", NO_BASE, ROUND, 1, base, names, tuple(sorted(members)), names)
     found = {name: MaskAgreement(name, roster, threshold, secrets.token_bytes) for name in names}
@@ -46,7 +46,7 @@ def agreed(
 
 
 class Site:
-    """One site's disk, and what it does."""
+    """One site's storage and secure aggregation jobs."""
 
     def __init__(self, folder: Path, base: bytes) -> None:
         self.models, self.updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
@@ -56,7 +56,7 @@ class Site:
         self.models.put(base)
 
     def keep(self, weights: bytes, samples: int, base: Digest, counts: bytes) -> None:
-        """Have a finished update."""
+        """Store a pending update."""
         with self.updates.weights.open_incoming() as file:
             file.write(weights)
             digest = file.commit()
@@ -64,7 +64,7 @@ class Site:
 
 
 class Sites:
-    """All sites of a study, in its round ``ROUND``."""
+    """All sites of a study, in round ``ROUND``."""
 
     def __init__(
         self,
@@ -85,13 +85,13 @@ class Sites:
         self.agenda = RoundPlan(study, InitialModel(self.base, classes=2, columns=columns), head, ROUND, kind)
 
     def train(self, updates: Mapping[NodeName, tuple[Arrays, int]], counts: Mapping[NodeName, bytes]) -> None:
-        """Have each site finish an update."""
+        """Store a pending update at each site."""
         untold = Counts.none(2).encode()
         for name, (weights, samples) in updates.items():
             self.sites[name].keep(serialize(weights, LAYOUT), samples, self.base, counts.get(name, untold))
 
     def lock(self, members: Sequence[NodeName], threshold: int = 2) -> MaskedSum:
-        """Agree, mask, add up, and store the sum everywhere."""
+        """Agree on keys, mask the updates, and store the masked sum at every site."""
         self.agreements = agreed(members, list(self.sites), threshold, self.base)
         for name, agreement in self.agreements.items():
             held = tuple(agreement.shares[member] for member in agreement.cohort.members)
@@ -109,7 +109,7 @@ class Sites:
         return masked
 
     def unlock(self, locked: MaskedSum, holders: Sequence[NodeName], threshold: int = 2) -> list[bytes] | None:
-        """Return the locks, if these holders can put them together."""
+        """Return the self-mask seeds, or None if these share holders can't reconstruct them."""
         opening = SeedRecovery(locked, threshold)
         for holder in holders:
             held = self.sites[holder].locks.release_for_unmasking(locked.round, locked.roster, locked.base)
@@ -119,18 +119,17 @@ class Sites:
         return None if found is None else list(found)
 
     def settings(self, **changes: object) -> RoundPlan:
-        """Return the agenda with other things in it."""
+        """Return the round plan with the given fields replaced."""
         return RoundPlan(**{name: getattr(self.agenda, name) for name in self.agenda.__slots__} | changes)
 
 
 def weights_of(seed: int, spread: float = 0.1) -> Arrays:
-    """Return some weights."""
     random = np.random.default_rng(seed)
     return {tensor.name: random.normal(0, spread, tensor.shape).astype(np.float32) for tensor in LAYOUT}
 
 
 def held_of(agreement: MaskAgreement) -> CohortSecrets:
-    """Return what a node keeps of an agreement."""
+    """Return the secrets that a node persists for a cohort."""
     shares = tuple(agreement.shares[member] for member in agreement.cohort.members)
     return msgspec.convert(
         msgspec.to_builtins(CohortSecrets(agreement.cohort_id, ROUND, agreement.seed, shares)), CohortSecrets

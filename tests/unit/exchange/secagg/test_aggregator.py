@@ -1,4 +1,4 @@
-"""Why a site is not in a sum: the lineage names the cause, and calls only a slow site late."""
+"""The lineage records reason a site is missing from a sum. Only a slow site is recorded as late."""
 
 import dataclasses
 
@@ -17,7 +17,7 @@ QUICK = ("node0", "node1", "node2")
 
 
 class Round:
-    """Four sites, of which all but node3 have finished. ``sites``: of an earlier sum on the same model."""
+    """Four sites, of which all but node3 have finished. ``sites``: the cohort of an earlier sum on the same model."""
 
     def __init__(self, sites: tuple[str, ...] | None = None) -> None:
         study = dataclasses.replace(agenda(model(0), privacy=Privacy("sum")), required_cohort=sites)
@@ -40,22 +40,22 @@ class Round:
         return self.gathering.missing_members(self.attendance)
 
 
-def test_a_site_that_still_trains_at_the_deadline_is_late() -> None:
+def test_site_still_training_at_deadline_is_late() -> None:
     round_ = Round()
     round_.name_sites(DEADLINE)
     assert round_.missing == {"node3": "late"}
 
 
-@pytest.mark.parametrize("why", ["approval", "trainer", "hours"])
-def test_a_site_that_becomes_able_while_the_others_mask_is_not_late(why: Absence) -> None:
+@pytest.mark.parametrize("reason", ["approval", "trainer", "hours"])
+def test_site_that_becomes_available_during_masking_keeps_absence_reason(reason: Absence) -> None:
     round_ = Round()
-    round_.attendance.record_status("node3", Participation(1, 1, absence=why))
+    round_.attendance.record_status("node3", Participation(1, 1, absence=reason))
     round_.name_sites()
     round_.attendance.record_status("node3", Participation(1, 1))
-    assert round_.missing == {"node3": why}
+    assert round_.missing == {"node3": reason}
 
 
-def test_a_site_that_comes_back_while_the_others_mask_is_not_late() -> None:
+def test_site_that_reconnects_during_masking_is_recorded_as_down() -> None:
     round_ = Round()
     round_.electorate.set_live(frozenset(QUICK))
     round_.name_sites()
@@ -63,7 +63,7 @@ def test_a_site_that_comes_back_while_the_others_mask_is_not_late() -> None:
     assert round_.missing == {"node3": "down"}
 
 
-def test_a_site_that_an_earlier_sum_keeps_out_is_not_late() -> None:
+def test_site_outside_required_cohort_is_not_recorded_as_late() -> None:
     round_ = Round(sites=QUICK)
     round_.attendance.record_status("node3", UpdateReady(1, 1))
     round_.name_sites()

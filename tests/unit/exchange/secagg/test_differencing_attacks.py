@@ -1,7 +1,7 @@
-"""What can be calculated from all that a leader and its helpers see of a round with two rosters?
+"""Differencing attacks by a Byzantine aggregator and colluding members, using two cohorts in one round.
 
-A masked update is a linear form in what they don't know: the honest updates, locks, and masks of honest pairs. They
-have won if some combination of all forms is a single honest update.
+A masked update is a linear form in the attackers' unknowns: the honest updates, self masks, and pairwise masks of
+honest pairs. The attack succeeds if some linear combination of all forms equals a single honest update.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,11 +16,11 @@ MOST_MEMBERS = 9
 
 
 def _forms(roster: int, members: Sequence[int], *, opened: bool) -> Iterator[dict[object, int]]:
-    """Yield what the honest members of a roster hand in."""
+    """Yield the masked updates of a cohort's honest members, as linear forms."""
     for me in members:
         form: dict[object, int] = {me: 1}
         if not opened:
-            form["lock", roster, me] = 1
+            form["self mask", roster, me] = 1
         for peer in members:
             if peer != me:
                 form["mask", roster, min(me, peer), max(me, peer)] = 1 if me < peer else -1
@@ -28,7 +28,7 @@ def _forms(roster: int, members: Sequence[int], *, opened: bool) -> Iterator[dic
 
 
 def tells_one(rosters: tuple[range, range], *, both: bool) -> bool:
-    """Tell whether a single update follows from two rosters' honest members, if the first or both are opened."""
+    """Return whether two cohorts reveal a single honest update, when the first sum or both sums are unmasked."""
     forms = [*_forms(0, rosters[0], opened=True), *_forms(1, rosters[1], opened=both)]
     unknown = {name: place for place, name in enumerate(dict.fromkeys(name for form in forms for name in form))}
     view = np.zeros((len(forms), len(unknown)))
@@ -40,15 +40,15 @@ def tells_one(rosters: tuple[range, range], *, both: bool) -> bool:
     return any(np.linalg.matrix_rank(np.vstack([view, target])) == rank for target in targets)
 
 
-def is_broken(members: int, liars: int, least: int, threshold: int) -> bool:
-    """Tell whether liars, one of which leads, learn an update from any two rosters that honest members accept.
+def is_broken(members: int, byzantine: int, least: int, threshold: int) -> bool:
+    """Return whether Byzantine nodes, including the aggregator, learn an update from any two acceptable cohorts.
 
-    Each honest member helps to open one sum of the round, and the leader tells each of them which one is committed.
+    Each honest member helps to unmask one sum per round, and the aggregator tells each one which sum is committed.
     """
-    honest, needed = members - liars, max(0, threshold - liars)
+    honest, needed = members - byzantine, max(0, threshold - byzantine)
     both = 2 * needed <= honest
-    sizes = range(max(1, least - liars), honest + 1)
-    # Which honest sites the rosters have doesn't matter, only how many, and how many of them are in both.
+    sizes = range(max(1, least - byzantine), honest + 1)
+    # By symmetry, only the number of honest sites in each cohort and the size of the overlap matter.
     pairs = (
         (range(one), range(start, start + other))
         for one in sizes
@@ -59,19 +59,17 @@ def is_broken(members: int, liars: int, least: int, threshold: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("members", "liars"), [(n, liars) for n in range(3, MOST_MEMBERS + 1) for liars in range(1, n - 1)]
+    ("members", "byzantine"), [(n, byzantine) for n in range(3, MOST_MEMBERS + 1) for byzantine in range(1, n - 1)]
 )
-def test_as_many_liars_as_the_study_says_learn_no_update_and_fewer_helpers_would_not_do(
-    members: int, liars: int
-) -> None:
-    privacy = Privacy("sum", colluding=liars)
+def test_threshold_resists_configured_colluders_and_is_minimal(members: int, byzantine: int) -> None:
+    privacy = Privacy("sum", colluding=byzantine)
     least, threshold = Study("s", privacy=privacy).updates_needed(members), privacy.threshold(members)
-    assert max(least, threshold) <= members, "no study is impossible by that"
-    assert not is_broken(members, liars, least, threshold)
-    if threshold > max(liars, members // 2) + 1:
-        assert is_broken(members, liars, least, threshold - 1)
+    assert max(least, threshold) <= members, "the requirements can be met"
+    assert not is_broken(members, byzantine, least, threshold)
+    if threshold > max(byzantine, members // 2) + 1:
+        assert is_broken(members, byzantine, least, threshold - 1)
 
 
-def test_studies_keep_their_digest_and_the_key_that_has_no_effect() -> None:
+def test_lying_setting_changes_study_digest_but_not_threshold() -> None:
     assert Privacy("sum", lying=1).threshold(5) == Privacy("sum").threshold(5) == 4
     assert Study("s", privacy=Privacy("sum", lying=1)).digest != Study("s", privacy=Privacy("sum")).digest

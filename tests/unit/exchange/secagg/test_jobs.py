@@ -1,4 +1,4 @@
-"""From finished updates to the next model: what the sites find is what float64 finds, and no leader can change it."""
+"""Secure aggregation from pending updates to the next model: it matches float64, and invalid sums are detected."""
 
 from pathlib import Path
 
@@ -22,19 +22,19 @@ SAMPLES = {"node0": 900, "node1": 10, "node2": 400, "node3": 333, "node4": 1000}
 
 
 def updates(count: int, spread: float = 0.1) -> dict[str, tuple[Arrays, int]]:
-    """Return what so many sites have trained."""
+    """Return the weights and sample counts of ``count`` sites."""
     return {f"node{number}": (weights_of(number + 1, spread), SAMPLES[f"node{number}"]) for number in range(count)}
 
 
 def judged(right: int, cases: int, seed: int) -> bytes:
-    """Return the counts of a site."""
+    """Return a site's encoded evaluation statistics."""
     random = np.random.default_rng(seed)
     logits, targets = random.normal(size=(cases, 2)).astype(np.float32), random.integers(0, 2, cases)
     return Counts.of_classes(logits, targets, right, 0.5).encode()
 
 
 @pytest.mark.parametrize("dead", [(), ("node3", "node4")])
-def test_the_sum_gives_the_mean_whoever_dies_after_it(tmp_path: Path, dead: tuple[str, ...]) -> None:
+def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(tmp_path: Path, dead: tuple[str, ...]) -> None:
     sites, trained = Sites(tmp_path, 5), updates(5)
     told = {name: judged(20, 50, seed) for seed, name in enumerate(trained)}
     sites.train(trained, told)
@@ -42,7 +42,7 @@ def test_the_sum_gives_the_mean_whoever_dies_after_it(tmp_path: Path, dead: tupl
     locks = sites.unlock(locked, [name for name in sorted(trained) if name not in dead], threshold=3)
     assert locks is not None
     opened = [site.work.unmask(locked, locks, sites.agenda) for site in sites.sites.values()]
-    assert len({each.digest for each in opened}) == 1, "every member finds the same bytes"
+    assert len({each.digest for each in opened}) == 1, "every member computes the same bytes"
     assert opened[0].samples == sum(map(round_down_count, SAMPLES.values())) == 768 + 8 + 384 + 256 + 768
     model = sites.sites["node0"].models.require(opened[0].digest, "it")
     for name, values in parse(model, LAYOUT).items():
@@ -56,7 +56,7 @@ def test_the_sum_gives_the_mean_whoever_dies_after_it(tmp_path: Path, dead: tupl
 
 
 @pytest.mark.parametrize(("spread", "warns"), [(0.1, False), (100.0, True)])
-def test_a_site_says_what_of_its_update_is_cut_off(
+def test_site_warns_when_update_is_clipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, spread: float, warns: bool
 ) -> None:
     sites, trained = Sites(tmp_path, 3), updates(3, spread)
@@ -65,14 +65,14 @@ def test_a_site_says_what_of_its_update_is_cut_off(
     assert ("by more than 8 in one round" in caplog.text) is warns
 
 
-def test_too_few_holders_open_nothing(tmp_path: Path) -> None:
+def test_too_few_share_holders_cannot_unmask(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 5), updates(5)
     sites.train(trained, {})
     locked = sites.lock(sorted(trained), threshold=3)
     assert sites.unlock(locked, ["node0", "node1"], threshold=3) is None
 
 
-def test_a_server_optimizer_goes_on_from_the_sum(tmp_path: Path) -> None:
+def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 3, aggregation=Aggregation("fedadam")), updates(3)
     sites.train(trained, {})
     locked = sites.lock(sorted(trained))
@@ -83,7 +83,7 @@ def test_a_server_optimizer_goes_on_from_the_sum(tmp_path: Path) -> None:
     assert b"aggregation.second/weight" in model[:1000]
 
 
-def test_garbage_is_found_and_makes_no_model(tmp_path: Path) -> None:
+def test_sum_with_garbage_update_is_detected(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     locked = sites.lock(sorted(trained))
@@ -97,7 +97,7 @@ def test_garbage_is_found_and_makes_no_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 7, 4000])
-def test_a_leader_that_commits_something_else_than_a_sum_is_found(tmp_path: Path, length: int) -> None:
+def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, length: int) -> None:
     sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     locked = sites.lock(sorted(trained))
@@ -108,13 +108,13 @@ def test_a_leader_that_commits_something_else_than_a_sum_is_found(tmp_path: Path
         site.work.unmask(replace(locked, digest=site.models.put(bytes(length))), locks, sites.agenda)
 
 
-def test_a_huge_step_hidden_behind_few_samples_is_found(tmp_path: Path) -> None:
-    """One number of a vector can't go beyond its reach times its samples; so the mean can't either."""
+def test_mean_beyond_clipping_range_is_detected(tmp_path: Path) -> None:
+    """An honest value is at most the clipping range times the sample count, so the mean is bounded too."""
     sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     locked = sites.lock(sorted(trained))
     code = np.frombuffer(sites.masked["node1"], "<u4").copy()
-    code[-5:-4] += np.uint32(2**30)  # as a site does that masks another number than an update has
+    code[-5:-4] += np.uint32(2**30)  # as if a site had masked a value that no valid update contains
     changed = {**sites.masked, "node1": memoryview(code.tobytes())}
     digests = {site.work.sum_masked(changed) for site in sites.sites.values()}
     locks = sites.unlock(locked, sorted(trained))
@@ -123,10 +123,10 @@ def test_a_huge_step_hidden_behind_few_samples_is_found(tmp_path: Path) -> None:
         sites.sites["node0"].work.unmask(replace(locked, digest=digests.pop()), locks, sites.agenda)
 
 
-def test_a_masked_update_is_noise_to_the_leader(tmp_path: Path) -> None:
-    """Even if the leader takes the lock off, which it can't before the commit."""
+def test_masked_update_is_uniform_without_self_mask(tmp_path: Path) -> None:
+    """The pairwise masks hide the update even without the self mask, which can't be removed before the commit."""
     sites = Sites(tmp_path, 3)
-    sites.train(dict.fromkeys(sites.sites, (sites.before, 100)), {})  # nothing was learned: a vector of zeros
+    sites.train(dict.fromkeys(sites.sites, (sites.before, 100)), {})  # unchanged weights: a delta of zeros
     sites.lock(sorted(sites.sites))
     for name, masked in sites.masked.items():
         numbers = Masks(subtracted=[sites.agreements[name].seed]).apply(np.frombuffer(masked, "<u4"))
@@ -134,7 +134,7 @@ def test_a_masked_update_is_noise_to_the_leader(tmp_path: Path) -> None:
         assert abs(ones / (numbers.size * 32) - 0.5) < 0.002
 
 
-def test_an_update_of_another_round_is_not_masked(tmp_path: Path) -> None:
+def test_site_does_not_mask_update_from_other_round(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     sites.agenda = sites.settings(round=ROUND + 1)
@@ -146,7 +146,7 @@ def test_an_update_of_another_round_is_not_masked(tmp_path: Path) -> None:
     ("most_samples", "largest", "scale"),
     [(MAX_SAMPLES, 1024, 10_000), (5000, 1024, 5000), (5000, 3 * 2**35, 5000), (10**6, 1023, 1000)],
 )
-def test_the_first_round_finds_the_scale(tmp_path: Path, most_samples: int, largest: int, scale: int) -> None:
+def test_statistics_round_determines_sample_scale(tmp_path: Path, most_samples: int, largest: int, scale: int) -> None:
     sites = Sites(tmp_path, 3, kind="describe", aggregation=Aggregation(most_samples=most_samples))
     nothing = serialize({}, ())
     for name, samples in {"node0": 1000, "node1": largest, "node2": 7}.items():
@@ -159,21 +159,21 @@ def test_the_first_round_finds_the_scale(tmp_path: Path, most_samples: int, larg
     assert opened.samples == 768 + 6 + round_down_count(largest)
 
 
-def test_a_site_masks_nothing_that_another_ones_row_count_would_round_away(tmp_path: Path) -> None:
+def test_site_does_not_mask_update_if_quantization_is_too_coarse(tmp_path: Path) -> None:
     sites, trained = Sites(tmp_path, 3, most_samples=10**8), updates(3)
     sites.train(trained, {})
     with pytest.raises(OperatorError, match=r"up to 100000000 training rows.* from 900 rows .* steps of 0\.001; if no"):
         sites.lock(sorted(trained))
 
 
-def test_the_scale_is_in_the_models_digest() -> None:
-    """A leader can't say a coarser one, which would round small sites to 0 and leave a large one alone in the sum."""
+def test_sample_scale_is_covered_by_model_digest() -> None:
+    """Otherwise an aggregator could announce a coarser scale, round small sites to 0, and isolate a large one."""
     fine, coarse = (serialize(weights_of(0), LAYOUT, {MAX_SAMPLES_KEY: str(most)}) for most in (1000, 10**9))
     assert (read_max_samples(fine), read_max_samples(coarse)) == (1000, 10**9)
     assert fine != coarse
 
 
-def test_sums_of_columns_come_out_as_they_would_be_added() -> None:
+def test_column_sums_added_as_digits_equal_plain_sum() -> None:
     tables = [np.random.default_rng(seed).normal(-50, 1e6, (40, 3)) for seed in range(3)]
     told = [ColumnSums.from_table(table) for table in tables]
     added = np.stack([wide_integers.to_digits(each.encode()) for each in told]).sum(0, np.uint32)

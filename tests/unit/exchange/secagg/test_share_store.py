@@ -1,4 +1,4 @@
-"""A member helps to open one sum of a round, also after a restart, and whatever its log says later."""
+"""A member releases its shares for only one sum per round, even after a restart or a log rollback."""
 
 import shutil
 from pathlib import Path
@@ -14,7 +14,7 @@ def held(roster: bytes, round_: int = 4) -> CohortSecrets:
     return CohortSecrets(roster, round_, b"l" * 32, (b"s" * 98,))
 
 
-def test_one_sum_of_a_round_is_opened(tmp_path: Path) -> None:
+def test_shares_are_released_for_only_one_cohort_per_round(tmp_path: Path) -> None:
     store = ShareStore(tmp_path)
     store.save(held(FIRST))
     store.save(held(SECOND))
@@ -24,19 +24,19 @@ def test_one_sum_of_a_round_is_opened(tmp_path: Path) -> None:
     assert ShareStore(tmp_path).release_for_unmasking(4, SECOND, BASE) == held(SECOND), "a new leader may ask again"
 
 
-def test_locks_outlive_a_restart_before_the_first_sum_is_opened(tmp_path: Path) -> None:
+def test_shares_survive_restart_before_first_release(tmp_path: Path) -> None:
     ShareStore(tmp_path).save(held(FIRST))
     assert ShareStore(tmp_path).release_for_unmasking(4, FIRST, BASE) == held(FIRST)
 
 
-def test_after_a_study_was_deleted_the_next_one_opens_the_same_round(tmp_path: Path) -> None:
+def test_round_number_can_be_reused_with_other_base_after_study_deletion(tmp_path: Path) -> None:
     store = ShareStore(tmp_path)
     for roster, base in ((FIRST, BASE), (SECOND, OTHER)):
         store.save(held(roster))
         assert store.release_for_unmasking(4, roster, base)
 
 
-def test_a_restored_backup_opens_nothing_of_a_later_round(tmp_path: Path) -> None:
+def test_restored_backup_cannot_release_shares_of_later_round(tmp_path: Path) -> None:
     store = ShareStore(tmp_path / "state")
     store.save(held(FIRST))
     shutil.copytree(tmp_path / "state", tmp_path / "backup")
@@ -44,16 +44,16 @@ def test_a_restored_backup_opens_nothing_of_a_later_round(tmp_path: Path) -> Non
     store.save(held(SECOND, 5))
     assert store.release_for_unmasking(5, SECOND, BASE)
     restored = ShareStore(tmp_path / "backup")
-    assert restored.release_for_unmasking(5, SECOND, BASE) is None, "what it would need is not in the backup"
-    assert store.release_for_unmasking(4, FIRST, BASE) is None, "and what was opened later closes the rounds before"
+    assert restored.release_for_unmasking(5, SECOND, BASE) is None, "the backup lacks these shares"
+    assert store.release_for_unmasking(4, FIRST, BASE) is None, "a later release closes all earlier rounds"
 
 
-def test_only_its_owner_may_read_the_locks(tmp_path: Path) -> None:
+def test_share_file_is_readable_only_by_owner(tmp_path: Path) -> None:
     ShareStore(tmp_path).save(held(FIRST))
     assert (tmp_path / "locks").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_leader_that_names_rosters_without_end_fills_no_disk(tmp_path: Path) -> None:
+def test_number_of_stored_cohorts_is_bounded(tmp_path: Path) -> None:
     store = ShareStore(tmp_path)
     for number in range(3 * MAX_STORED_COHORTS):
         store.save(held(number.to_bytes(32, "big")))

@@ -1,6 +1,6 @@
-"""Section 6 of docs/internals/protocol.md, written again from the page alone, against what the product sends.
+"""An independent implementation of section 6 of docs/internals/protocol.md, checked against the product's messages.
 
-Only private keys are taken from the product. A change that fails here changes the protocol: write it into the page.
+Only private keys come from the product. A change that fails here changes the protocol: update the specification.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.ciphers.modes import CTR
 from tests.unit.exchange.secagg.sites import LAYOUT, Sites, weights_of
 
 ROWS = {"node0": 96, "node1": 192, "node2": 256, "node3": 384}
-"""Of the members; node4 only holds shares."""
+"""Training rows per cohort member; node4 only holds shares."""
 MOST_SAMPLES = 1000
 PRIME = 2**521 - 1
 
@@ -48,7 +48,7 @@ def stream(key: bytes, count: int) -> Any:
 
 
 class Page:
-    """What the page says of one roster."""
+    """The specification's key derivation for one cohort."""
 
     def __init__(self, sites: Sites) -> None:
         self.found = sites.agreements
@@ -65,7 +65,7 @@ class Page:
         }
 
     def kem(self, a: str, b: str) -> tuple[bytes, bytes]:
-        """The secret that a made for b; b's ML-KEM key and a's ciphertext."""
+        """Return the secret that a encapsulated for b, and b's ML-KEM key followed by a's ciphertext."""
         ciphertext = self.answers[a, b].kem
         return self.found[b]._kem_key.decapsulate(ciphertext), self.found[b].advertisement.kem_key + ciphertext
 
@@ -85,7 +85,7 @@ def sites(tmp_path: Path) -> Sites:
     return sites
 
 
-def test_what_a_member_sends_opens_as_the_page_says(sites: Sites) -> None:
+def test_masked_update_unmasks_as_specified(sites: Sites) -> None:
     page = Page(sites)
     assert page.id == page.roster.id
     step = (2**31 - 1) // len(ROWS) / 8
@@ -102,10 +102,10 @@ def test_what_a_member_sends_opens_as_the_page_says(sites: Sites) -> None:
         change = np.concatenate([(after[t.name].astype(float) - sites.before[t.name]).ravel() for t in LAYOUT])
         expected = np.rint(np.clip(change, -8, 8) * step * rows / MOST_SAMPLES).astype(np.int64)
         told = numbers[-len(change) :].view(np.int32)
-        assert np.abs(told - expected).max() <= 1, "but for the last bit of a rounding"
+        assert np.abs(told - expected).max() <= 1, "equal up to rounding"
 
 
-def test_three_holders_put_a_lock_together_as_the_page_says(sites: Sites) -> None:
+def test_three_share_holders_reconstruct_seed_as_specified(sites: Sites) -> None:
     page, lock = Page(sites), sites.agreements["node2"].seed
     shares = {}
     for holder in ("node0", "node1", "node4"):

@@ -1,4 +1,4 @@
-"""Locks are found from their owners or from enough shares, and false shares are left out and named."""
+"""Self-mask seeds come from their owners or from enough shares. Invalid shares are ignored and attributed."""
 
 import msgspec
 
@@ -15,7 +15,7 @@ D = "sha256:" + "0" * 64
 def opening(
     threshold: int = 3, *, sought: int | None = None
 ) -> tuple[SeedRecovery, dict[str, UnmaskShares], list[bytes]]:
-    """``sought``: by how many shares a lock is sought, if they were dealt for another number."""
+    """``recovery_threshold``: the threshold used for recovery, if it differs from the one used for sharing."""
     found = agreed(FIVE, FIVE, threshold)
     locked = MaskedSum("loans", 4, 1, "node0", D, found["node0"].cohort_id, D, tuple(FIVE), tuple(FIVE), 5)
     unlocks = {
@@ -24,7 +24,7 @@ def opening(
     return SeedRecovery(locked, sought or threshold), unlocks, [found[name].seed for name in FIVE]
 
 
-def test_any_majority_opens_and_a_minority_does_not() -> None:
+def test_majority_recovers_seeds_and_minority_does_not() -> None:
     found, unlocks, locks = opening()
     for name in ("node1", "node4"):
         found.add_shares(name, unlocks[name])
@@ -33,15 +33,15 @@ def test_any_majority_opens_and_a_minority_does_not() -> None:
     assert found.seeds() == locks
 
 
-def test_a_sum_whose_locks_fewer_can_open_is_opened_by_them() -> None:
-    """An earlier version has committed it, and two of five sites were lost before it was opened."""
+def test_seeds_shared_with_lower_threshold_are_recovered_at_that_threshold() -> None:
+    """An earlier release committed the sum, and two of five sites were lost before it was unmasked."""
     found, unlocks, locks = opening(threshold=3, sought=4)
     for name in ("node1", "node2", "node4"):
         found.add_shares(name, unlocks[name])
     assert found.seeds() == locks
 
 
-def test_false_shares_are_left_out_and_their_holder_is_named() -> None:
+def test_invalid_share_is_ignored_and_holder_is_reported() -> None:
     found, unlocks, locks = opening()
     true = unlocks["node0"].shares[4]
     lies = (*unlocks["node0"].shares[:4], true[:COMMITMENT_BYTES] + bytes(66))
@@ -52,7 +52,7 @@ def test_false_shares_are_left_out_and_their_holder_is_named() -> None:
     assert found.faulty_holders == {"node0"}
 
 
-def test_a_member_can_not_tell_another_lock_than_it_dealt() -> None:
+def test_seed_that_differs_from_shared_one_is_ignored() -> None:
     found, unlocks, locks = opening()
     found.add_shares("node0", msgspec.structs.replace(unlocks["node0"], lock=bytes(32)))
     for name in ("node1", "node2"):
@@ -60,7 +60,7 @@ def test_a_member_can_not_tell_another_lock_than_it_dealt() -> None:
     assert found.seeds() == locks
 
 
-def test_a_member_can_not_tell_another_lock_though_its_own_share_agrees() -> None:
+def test_forged_seed_is_ignored_even_with_matching_own_commitment() -> None:
     found, unlocks, locks = opening()
     false, true = bytes(32), unlocks["node0"].shares[0]
     shares = (seed_commitment(false) + true[COMMITMENT_BYTES:], *unlocks["node0"].shares[1:])
@@ -70,7 +70,7 @@ def test_a_member_can_not_tell_another_lock_though_its_own_share_agrees() -> Non
     assert found.seeds() == locks
 
 
-def test_a_strangers_word_counts_nothing() -> None:
+def test_shares_from_non_holders_are_ignored() -> None:
     found, unlocks, _ = opening()
     for name in ("node7", "node8", "node9"):
         found.add_shares(name, unlocks["node0"])
