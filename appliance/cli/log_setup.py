@@ -4,15 +4,13 @@ import logging
 import os
 import sys
 import threading
-from collections import OrderedDict
-from collections.abc import Hashable
 
 from appliance.common.clock import Clock, system_clock
-from appliance.common.ids import Monotonic, NodeName
+from appliance.common.ids import NodeName
+from appliance.common.log_throttle import Throttle
 from appliance.systemd.journal import PRIORITIES, JournalHandler, PlainFormatter
 
 REPEAT_INTERVAL_S = 60.0
-_MAX_TRACKED_MESSAGES = 256
 
 
 def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
@@ -63,8 +61,7 @@ class DuplicateFilter(logging.Filter):
     def __init__(self, clock: Clock, interval_s: float = REPEAT_INTERVAL_S) -> None:
         super().__init__()
         self._clock = clock
-        self._interval_s = interval_s
-        self._last_logged: OrderedDict[Hashable, tuple[Monotonic, int]] = OrderedDict()
+        self._throttle = Throttle(interval_s)
         self._lock = threading.Lock()  # records come from several threads
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -73,14 +70,7 @@ class DuplicateFilter(logging.Filter):
             return True
         now, text = self._clock(), record.getMessage()
         with self._lock:
-            logged_at, suppressed = self._last_logged.get((record.levelno, text), (None, 0))
-            if logged_at is not None and now - logged_at < self._interval_s:
-                self._last_logged[record.levelno, text] = logged_at, suppressed + 1
-                return False
-            self._last_logged[record.levelno, text] = now, 0
-            self._last_logged.move_to_end((record.levelno, text))
-            if len(self._last_logged) > _MAX_TRACKED_MESSAGES:
-                self._last_logged.popitem(last=False)
+            suppressed = self._throttle.admit((record.levelno, text), now)
         if suppressed:
-            record.msg, record.args = f"{text} ({suppressed} duplicates suppressed)", ()
-        return True
+            record.msg, record.args = f"{text} (duplicates suppressed: {suppressed})", ()
+        return suppressed is not None

@@ -13,15 +13,20 @@ class Throttle:
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
-        self._allowed_at: OrderedDict[Hashable, Monotonic] = OrderedDict()
+        self._allowed: OrderedDict[Hashable, tuple[Monotonic, int]] = OrderedDict()
 
     def allows(self, key: Hashable, now: Monotonic) -> bool:
         """Return whether the key's interval has elapsed, and if so, start a new one."""
-        last = self._allowed_at.get(key)
-        if last is not None and now - last < self._interval_s:
-            return False
-        self._allowed_at[key] = now
-        self._allowed_at.move_to_end(key)
-        if len(self._allowed_at) > _MAX_KEYS:
-            self._allowed_at.popitem(last=False)
-        return True
+        return self.admit(key, now) is not None
+
+    def admit(self, key: Hashable, now: Monotonic) -> int | None:
+        """Like ``allows``, but return how often the key was denied since it was last allowed; None if it is denied."""
+        allowed_at, denied = self._allowed.get(key, (None, 0))
+        if allowed_at is not None and now - allowed_at < self._interval_s:
+            self._allowed[key] = allowed_at, denied + 1
+            return None
+        self._allowed[key] = now, 0
+        self._allowed.move_to_end(key)
+        if len(self._allowed) > _MAX_KEYS:
+            self._allowed.popitem(last=False)
+        return denied

@@ -71,7 +71,7 @@ def exit_on_interrupt() -> Iterator[None]:
 STOP_TIMEOUT_S = 10.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class NodeProcess:
     """A local node process, which may or may not be running. It logs to ``node.log`` next to its configuration."""
 

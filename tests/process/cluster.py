@@ -19,6 +19,7 @@ from appliance.common.settings import Consensus, Delivery, Envelopes, ExchangeNa
 from appliance.config import template
 from appliance.config.cluster_init import ClusterPlan, create_cluster
 from appliance.config.config import load
+from appliance.local import cluster as local
 from appliance.operator.client import NodeApi
 from appliance.operator.views import LineageEntry, Status
 from tests.ports import free_ports
@@ -43,21 +44,17 @@ def cli(*arguments: str | Path) -> list[str]:
     return [sys.executable, "-m", "appliance.cli.main", *map(str, arguments)]
 
 
-class NodeProcess:
-    """A node's directory and, while it runs, its process."""
+class NodeProcess(local.NodeProcess):
+    """A node process that a test can signal, reconfigure, and run from another module."""
 
     def __init__(self, file: Path) -> None:
-        self.file = file
-        self.config = load(file)
-        self.name: NodeName = self.config.node
+        super().__init__(file, load(file))
         self.folder = file.parent
-        self.log_file = self.folder / "node.log"
         self.module = "appliance.cli.main"
         self.has_trainer = True
         """Whether the node starts its own trainer."""
         self.environment: Mapping[str, str] = {}
         """Extra environment variables for this node's process."""
-        self.process: subprocess.Popen[bytes] | None = None
         self._is_paused = False
         self._logger: threading.Thread | None = None
 
@@ -70,15 +67,11 @@ class NodeProcess:
         assert self.process is not None
         return self.process.pid
 
-    @property
-    def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
-
     def change(self, **sections: object) -> None:
         """Rewrite the configuration file with these sections replaced."""
         self.config = msgspec.structs.replace(self.config, **sections)
-        self.file.write_text(template.render(self.config))
-        assert load(self.file) == self.config
+        self.config_path.write_text(template.render(self.config))
+        assert load(self.config_path) == self.config
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -89,7 +82,7 @@ class NodeProcess:
         self._end_logging()
         options = () if self.has_trainer else ("--no-trainer",)
         self.process = subprocess.Popen(
-            [sys.executable, "-m", self.module, "run", *options, "--config", str(self.file)],
+            [sys.executable, "-m", self.module, "run", *options, "--config", str(self.config_path)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -100,7 +93,7 @@ class NodeProcess:
         self._logger.start()
 
     def _keep_log(self, pipe: BinaryIO) -> None:
-        with pipe, self.log_file.open("ab", buffering=0) as log:
+        with pipe, self.log_path.open("ab", buffering=0) as log:
             while part := os.read(pipe.fileno(), 65536):
                 log.write(part)
 
@@ -116,9 +109,7 @@ class NodeProcess:
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
-        self.signal(signal.SIGKILL)
-        if self.process is not None:
-            self.process.wait()
+        super().kill()
         self._end_logging()
 
     def wait_exit(self, within_s: float = EXIT_WITHIN_S) -> int:
@@ -137,11 +128,7 @@ class NodeProcess:
 
     def status(self) -> Status | None:
         """Return the status, or None if the node does not respond."""
-        if self._is_paused:
-            return None
-        with contextlib.suppress(OperatorError):
-            return self.api.status()
-        return None
+        return None if self._is_paused else super().status()
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's lineage (default: the most recently trained), or [] if the node does not respond."""
@@ -153,7 +140,7 @@ class NodeProcess:
 
     def log(self) -> str:
         """Return the node's log, across restarts."""
-        return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
+        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
 
 def digest(content: bytes) -> str:
@@ -192,7 +179,7 @@ class Cluster:
 
     def _start_trainer(self) -> None:
         if self._trainer is None:
-            named = [part for node in self.nodes.values() for part in ("--config", node.file)]
+            named = [part for node in self.nodes.values() for part in ("--config", node.config_path)]
             with self.trainer_log.open("wb") as log:
                 command = cli("trainer", *named, "--parent", str(os.getpid()))
                 self._trainer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)

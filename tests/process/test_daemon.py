@@ -51,14 +51,14 @@ def _check_that_it_rests(node: NodeProcess) -> None:
 def _check_reload(node: NodeProcess) -> None:
     """Check reloading by command and by SIGHUP. An invalid file changes nothing."""
     node.change(trainer=Machine(hours=("Sat 00:00-24:00",)))
-    command = cli("reload", "--config", node.file)
+    command = cli("reload", "--config", node.config_path)
     answer = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert (answer.returncode, answer.stdout) == (0, "trainer.hours: none -> Sat 00:00-24:00\n"), answer.stderr
-    good = node.file.read_text()
-    node.file.write_text(good.replace("[trainer]", "[trainer]\nthread = 1"))
+    good = node.config_path.read_text()
+    node.config_path.write_text(good.replace("[trainer]", "[trainer]\nthread = 1"))
     node.signal(signal.SIGHUP)
     until(lambda: "keeping the current configuration" in node.log(), "SIGHUP is handled and the file rejected")
-    node.file.write_text(good)
+    node.config_path.write_text(good)
 
 
 def _ticks(node: NodeProcess) -> int:

@@ -66,7 +66,7 @@ def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
     cluster.wait_version(0)
     node.api.submit_request(SetStudyState("ann", "pause"))
     [program] = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-    environment = {**os.environ, "P2PFL_CONFIG": str(node.file)}
+    environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     ran = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=150, check=False
     )

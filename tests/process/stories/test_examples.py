@@ -108,7 +108,7 @@ def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:
     node = cluster["node1"]
     for words in (("pause", "ann"), ("start", EXAMPLES / "sealed.toml")):
         ran = subprocess.run(
-            cli("study", *words, "--config", node.file), capture_output=True, text=True, timeout=60, check=False
+            cli("study", *words, "--config", node.config_path), capture_output=True, text=True, timeout=60, check=False
         )
         assert ran.returncode == 0, ran.stderr
         assert "privacy.exchange" not in ran.stderr, "the file sets the exchange explicitly"
@@ -130,7 +130,7 @@ def test_compare_studies_example_runs(make_cluster: MakeCluster) -> None:
     cluster.wait_version(1)
     node = cluster["node1"]
     program = [sys.executable, str(EXAMPLES / "compare_studies.py")]
-    environment = {**os.environ, "P2PFL_CONFIG": str(node.file)}
+    environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     ran = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     *_, first, second, answer = ran.stdout.splitlines()

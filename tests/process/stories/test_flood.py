@@ -39,7 +39,7 @@ def start_flood() -> Iterator[StartFlood]:
 
     def start(attacker: NodeProcess, victim: NodeProcess) -> "subprocess.Popen[bytes]":
         said = attacker.folder / "flood.log"
-        command = [sys.executable, "-m", "tests.process.stories.flood", str(attacker.file), victim.name]
+        command = [sys.executable, "-m", "tests.process.stories.flood", str(attacker.config_path), victim.name]
         with said.open("wb") as log:
             # Normal priority: at a lower one, parallel tests would leave it no CPU time to flood.
             started.append(subprocess.Popen(command, stdout=log, stderr=subprocess.STDOUT))

@@ -61,7 +61,7 @@ def test_node_on_full_disk_waits_for_space_and_resumes(
     node.kill()
     node.start({"NOTIFY_SOCKET": str(systemd.path)})
     until(lambda: "is waiting for space" in node.log(), "the node logs that its disk is full", within_s=60)
-    asked = subprocess.run(cli("status", "--config", node.file), capture_output=True, text=True, check=False)
+    asked = subprocess.run(cli("status", "--config", node.config_path), capture_output=True, text=True, check=False)
     assert asked.returncode == 1
     assert "the disk is full; free some space" in asked.stderr
     assert node.is_running

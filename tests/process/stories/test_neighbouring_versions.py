@@ -106,7 +106,7 @@ class Story:
 
         def ask() -> "subprocess.CompletedProcess[str] | None":
             done = subprocess.run(
-                cli("study", "start", file, "--config", node.file),
+                cli("study", "start", file, "--config", node.config_path),
                 env={**os.environ, **node.environment},
                 capture_output=True,
                 text=True,

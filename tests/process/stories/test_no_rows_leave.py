@@ -40,7 +40,7 @@ def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[st
         ["model", "export", str(version), "--out", str(folder / "model.pt2"), "--format", "torch"],
         ["evidence", "tabular", "--out", str(folder / "evidence.json")],
     ):
-        result = CliRunner().invoke(main, [*command, "--config", str(node.file)])
+        result = CliRunner().invoke(main, [*command, "--config", str(node.config_path)])
         assert result.exit_code == 0, result.output
     return ((file.name, file.read_bytes()) for file in folder.iterdir())
 

@@ -71,7 +71,7 @@ def _is_of_recovery(commands: str) -> bool:
 
 
 def _call(node: NodeProcess, *words: str) -> str:
-    called = subprocess.run(cli(*words, "--config", node.file), capture_output=True, text=True, check=False)
+    called = subprocess.run(cli(*words, "--config", node.config_path), capture_output=True, text=True, check=False)
     assert called.returncode == 0, called.stderr
     return called.stdout
 

@@ -121,7 +121,7 @@ def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchan
     assert "node2" not in _trained(cluster)
 
     approved = subprocess.run(
-        cli("study", "approve", "ann", "--config", careful.file), capture_output=True, text=True, check=False
+        cli("study", "approve", "ann", "--config", careful.config_path), capture_output=True, text=True, check=False
     )
     assert approved.returncode == 0, approved.stderr
     until(lambda: "node2" in _contributors(careful), "node2 participates")

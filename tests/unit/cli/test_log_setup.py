@@ -23,9 +23,9 @@ def test_duplicate_line_is_logged_once_per_minute_with_suppressed_count() -> Non
     log = _Log()
     assert log.say(0, "refused: %s", "bad") == "refused: bad"
     assert [log.say(10, "refused: %s", "bad") for _ in range(5)] == [""] * 5
-    assert log.say(10, "refused: %s", "bad") == "refused: bad (5 duplicates suppressed)"
+    assert log.say(10, "refused: %s", "bad") == "refused: bad (duplicates suppressed: 5)"
     assert log.say(59, "refused: %s", "bad") == ""
-    assert log.say(61, "refused: %s", "bad") == "refused: bad (1 duplicates suppressed)"
+    assert log.say(61, "refused: %s", "bad") == "refused: bad (duplicates suppressed: 1)"
     assert log.say(61, "refused: %s", "bad") == "refused: bad"
 
 
