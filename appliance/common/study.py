@@ -22,6 +22,7 @@ from appliance.common.settings import (
     TaskSettings,
     Training,
 )
+from appliance.common.stored_texts import display_text
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -97,7 +98,12 @@ def supports_secure_aggregation(study: Study, members: int) -> bool:
 
 def find_study_error(study: Study, members: int | None = None) -> str:
     """Return the first semantic error of a well-typed study in a cluster of ``members``; empty if it is valid."""
-    return next(_study_errors(study, members), "")
+    return display_text(next(_study_errors(study, members), ""))
+
+
+def stored_study_error(study: Study) -> str:
+    """Like ``find_study_error``, in the wording that enters the replicated state."""
+    return next(_study_errors(study, None), "")
 
 
 def _study_errors(study: Study, members: int | None) -> Iterator[str]:

@@ -16,7 +16,7 @@ from appliance.common.absence import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName
 from appliance.common.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
 from appliance.common.settings import Models
-from appliance.common.study import InitialModel, Study, find_study_error
+from appliance.common.study import InitialModel, Study, stored_study_error
 from appliance.protocol.log_entries import decode_entry_payload, decode_reassembled
 from appliance.protocol.requests import (
     AcceptProtocol,
@@ -328,7 +328,7 @@ class Studies:
 
     def _start_study(self, entry: CommittedChange, change: StartStudy) -> str:
         study = change.study
-        rejection = self.check_can_start(study.name) or find_study_error(study)
+        rejection = self.check_can_start(study.name) or stored_study_error(study)
         if not rejection:
             state = StudyState(study, change.first, entry.by, entry.at)
             state.approvals[entry.by] = True  # starting a study implies approving it

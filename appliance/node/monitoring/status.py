@@ -11,6 +11,7 @@ from appliance.common.absence import ABSENCE_TEXTS, OFFLINE_REASONS, STUDY_REFUS
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.metrics import ACCURACY
 from appliance.common.model_metadata import GlobalModel, Metrics
+from appliance.common.stored_texts import display_text
 from appliance.node.core import NodeCore
 from appliance.operator.cluster_health import QuorumCount
 from appliance.operator.diagnostics import diagnose
@@ -243,7 +244,7 @@ def _study_view(
     state: StudyPhase = "waiting"
     text = "is queued"
     if study_state.state != "open":
-        state, text = study_state.state, f"{study_state.state}: {study_state.state_reason}"
+        state, text = study_state.state, f"{study_state.state}: {display_text(study_state.state_reason)}"
     elif needed > len(voters):
         text = f"is waiting for more sites: a round needs {needed}, but the cluster has {len(voters)}"
     elif missing_approvals:
