@@ -1,1 +1,1 @@
-"""How well a curious leader guesses whose an update is."""
+"""Measures how well an honest-but-curious aggregator can link sealed updates to their authors."""

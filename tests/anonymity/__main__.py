@@ -1,4 +1,4 @@
-"""``python -m tests.anonymity``: the figures of docs/internals/threats.md, as a table."""
+"""``python -m tests.anonymity``: prints the tables of docs/internals/threats.md."""
 
 import argparse
 import random
@@ -12,17 +12,17 @@ WAYS = (("none", False, False), ("direct", True, False), ("broadcast", True, Tru
 
 
 def main() -> None:
-    """Print how often a curious leader is right."""
+    """Print the success rate of an honest-but-curious aggregator."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--updates", type=int, default=500, help="guessed a row, after as many to learn from")
+    parser.add_argument("--updates", type=int, default=500, help="test updates per row, and as many for training")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     updates, seed = arguments.updates, arguments.seed
-    print(f"{updates} updates a row; window {WINDOW_S:g} s. Right guesses of the leader, in percent:\n")
-    print("| nodes | machines | stem | window | all that it sees | deliverers only | times only | chance |")
+    print(f"{updates} updates per row; window {WINDOW_S:g} s. Authors identified by the aggregator, in percent:\n")
+    print("| nodes | machines | routing | window | all features | last hop only | timing only | chance |")
     print("|---|---|---|---|---|---|---|---|")
     for nodes in (5, 10):
-        for machines, training_s in (("alike", even), ("uneven", uneven)):
+        for machines, training_s in (("equal", even), ("uneven", uneven)):
             for stem, stems, broadcasts in WAYS:
                 for window_s in (0.0, WINDOW_S):
                     seen = observe(Setting(nodes, stems, broadcasts, window_s, training_s), 2 * updates, seed)
@@ -36,8 +36,8 @@ def main() -> None:
                     print(
                         f"| {nodes} | {machines} | {stem} | {window} | {cells} | {100 / (nodes - 1):.1f} |", flush=True
                     )
-    print("\nA leader with spies among the relays (100,000 stems a row, times apart), in percent:\n")
-    print("| nodes | spies | right guesses | theory | chance among the honest |")
+    print("\nAn aggregator that colludes with relays (100,000 routes per row, ignoring timing), in percent:\n")
+    print("| nodes | colluders | identified | theory | chance among honest nodes |")
     print("|---|---|---|---|---|")
     for relays, spies in ((4, 0), (4, 1), (4, 2), (9, 0), (9, 1), (9, 2), (9, 4)):
         share = measured(relays, spies, 100_000, random.Random(seed))

@@ -1,8 +1,8 @@
-"""The curious leader: learns from rounds whose truth it is told, then guesses.
+"""An honest-but-curious aggregator that trains on labelled rounds, then guesses the authors of updates.
 
-It is as strong as its knowledge lets it be: it has seen thousands of updates of each member with their author's name
-(which no real leader has), takes deliverer and time for independent given the author, and guesses all updates of a
-round at once, since each member has one. Sizes are no use to it: all updates have one length.
+The attacker is deliberately strong. It has thousands of updates per member labelled with their author, which no real
+aggregator has. It treats the last hop and the arrival time as independent given the author (naive Bayes), and assigns
+all updates of a round jointly, since each member sends one. Sizes reveal nothing: all updates have the same length.
 """
 
 import math
@@ -16,16 +16,16 @@ from appliance.common.ids import NodeName
 from tests.virtual.observer import Delivered
 
 SLOTS = 40
-"""Classes of equal frequency into which it sorts times."""
+"""Number of equal-frequency bins for arrival times."""
 
 _WORST: tuple[float, tuple[NodeName, ...]] = (-math.inf, ())
 
 
 class CuriousLeader:
-    """Learns ``P(deliverer | author)`` and ``P(time | author)`` by counting.
+    """Estimates ``P(deliverer | author)`` and ``P(time | author)`` by counting.
 
     Args:
-        sees_deliverers, sees_times: what it may use.
+        use_last_hop, use_timing: the features available to the attacker.
     """
 
     def __init__(self, known: Sequence[Delivered], *, sees_deliverers: bool = True, sees_times: bool = True) -> None:
@@ -37,12 +37,12 @@ class CuriousLeader:
         self._slots = _Learnt((seen.author, self._slot(seen)) for seen in known)
 
     def success(self, updates: Sequence[Delivered]) -> float:
-        """Return the share of updates whose author it names."""
+        """Return the fraction of updates whose author is guessed correctly."""
         right = 0
         ordered = sorted(updates, key=lambda delivered: (delivered.round, delivered.leader, delivered.since_s))
         for _, same in groupby(ordered, key=lambda delivered: (delivered.round, delivered.leader)):
             together = list(same)
-            # In an order that has nothing to do with the envelopes', or a guess by default would be a good one.
+            # Shuffle, so that tie-breaking is independent of the order of the envelopes.
             authors = sorted({delivered.author for delivered in together})
             Random(together[0].round).shuffle(authors)
             guesses = self._assign(together, authors)
@@ -50,7 +50,7 @@ class CuriousLeader:
         return right / len(updates)
 
     def _assign(self, together: list[Delivered], authors: list[NodeName]) -> tuple[NodeName, ...]:
-        """Return the likeliest one-to-one assignment of authors to a round's updates (dynamic, over subsets)."""
+        """Return the most likely one-to-one assignment of authors to updates (dynamic programming over subsets)."""
         best: dict[int, tuple[float, tuple[NodeName, ...]]] = {0: (0.0, ())}
         for delivered in together:
             following: dict[int, tuple[float, tuple[NodeName, ...]]] = {}
@@ -75,7 +75,7 @@ class CuriousLeader:
 
 
 class _Learnt:
-    """How often each value was seen of each author."""
+    """Frequency of each observed value, per author."""
 
     def __init__(self, seen: Iterable[tuple[NodeName, object]]) -> None:
         self._counts: dict[NodeName, Counter[object]] = defaultdict(Counter)
@@ -84,6 +84,6 @@ class _Learnt:
         self._totals = {author: counts.total() for author, counts in self._counts.items()}
 
     def log_share(self, author: NodeName, value: object) -> float:
-        """Return the logarithm of a value's share, never minus infinity: what was not seen yet may still come."""
+        """Return the log-probability of a value, with additive smoothing so that unseen values stay finite."""
         counts = self._counts[author]
         return math.log((counts[value] + 0.5) / (self._totals.get(author, 0) + 0.5 * max(1, len(counts))))

@@ -1,4 +1,4 @@
-"""Rounds of whole nodes on virtual time, seen from where the leader stands."""
+"""Runs rounds of complete nodes on virtual time, and records the aggregator's view."""
 
 import tempfile
 from collections.abc import Callable, Collection
@@ -17,28 +17,27 @@ Training = Callable[[Random, NodeName], float]
 
 LOOKS_EVERY_S = 5.0
 DEADLINE_S = 60.0
-"""Long enough for the slowest: who finishes after the leader's last call comes alone, and is known by that."""
+"""Long enough for the slowest node: an update sent after the aggregator's last call arrives alone, which exposes it."""
 
 
 def even(source: Random, node: NodeName) -> float:
-    """Return how long a training takes where all machines are alike, in seconds."""
+    """Return a training time in seconds, for machines of equal speed."""
     return source.uniform(0.3, 0.45)
 
 
 def uneven(source: Random, node: NodeName) -> float:
-    """Return how long a training takes where each machine has a speed of its own, in seconds: node3 always takes longer
-    than node2, and the leader knows that."""
+    """Return a training time in seconds, for machines of different speeds: node3 is always slower than node2."""
     return (0.3 + 0.15 * int(node.removeprefix("node"))) * source.uniform(0.95, 1.05)
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What is tried.
+    """The parameters of one experiment.
 
     Attributes:
-        stems: updates go along a stem; else straight to the leader.
-        broadcasts: the node at the stem's end sends to all; else to the leader alone.
-        window_s: updates leave together, within this time; 0: each when it is finished.
+        anonymous_routing: updates take an anonymous route; otherwise they go straight to the aggregator.
+        broadcast: the last node of the route sends to all nodes; otherwise only to the aggregator.
+        window_s: updates are released together, within this time; with 0, each as soon as it is ready.
     """
 
     nodes: int
@@ -49,14 +48,14 @@ class Setting:
 
 
 class _NoStem:
-    """Hands everything in at once."""
+    """A router that delivers every update directly."""
 
-    def begin(self, relays: Collection[NodeName]) -> DeliverToLeader:
+    def first_hop(self, relays: Collection[NodeName]) -> DeliverToLeader:
         return DeliverToLeader()
 
 
 def observe(setting: Setting, updates: int, seed: int) -> list[Delivered]:
-    """Return what leaders see of so many updates: of each member's the first envelope of a round, in order."""
+    """Return the aggregators' view of ``updates`` updates, in order: each member's first envelope per round."""
     with tempfile.TemporaryDirectory(prefix="anonymity.") as folder:
         return run_on_virtual_time(_observe(setting, updates, seed, Path(folder)))
 

@@ -1,4 +1,4 @@
-"""A leader that works with some of the relays: they tell it from whom they got an envelope."""
+"""An aggregator that colludes with some relays, which report who sent them each envelope (predecessor attack)."""
 
 import random
 from collections.abc import Collection
@@ -8,10 +8,10 @@ from appliance.exchange.sealed.anonymous_routing import FORWARD_PROBABILITY, Cro
 
 
 def theory(relays: int, spies: int) -> float:
-    """Return how often the first spy's predecessor, or without one a guess, is the author.
+    """Return the probability that the first colluder's predecessor, or else a random guess, is the author.
 
-    The first hop meets a spy with probability ``spies / relays``: its predecessor is the author. Any later spy's
-    predecessor is each honest node alike, since each hop is chosen evenly among all.
+    The first hop is a colluder with probability ``colluders / relays``, and then its predecessor is the author. The
+    predecessor of a later colluder is uniform over the honest nodes, since each hop is chosen uniformly.
     """
     honest = relays - spies
     first = spies / relays
@@ -20,7 +20,7 @@ def theory(relays: int, spies: int) -> float:
 
 
 def measured(relays: int, spies: int, updates: int, source: random.Random) -> float:
-    """Return the share of authors that such a leader names, over stems of the real core."""
+    """Return the fraction of authors that the attack identifies, on routes chosen by the real ``CrowdsRouter``."""
     names: list[NodeName] = [f"node{number}" for number in range(relays)]
     hostile, honest = names[:spies], names[spies:]
     stems = {name: CrowdsRouter(name, source) for name in names}

@@ -1,6 +1,6 @@
-"""The leader guesses no better than the stem's theory allows; without stem or window, it does.
+"""The aggregator identifies authors no better than the Crowds analysis predicts, unless routing or the window is off.
 
-``python -m tests.anonymity`` tries more settings, over thousands of updates.
+``python -m tests.anonymity`` covers more settings, with thousands of updates.
 """
 
 import random
@@ -12,37 +12,37 @@ from tests.anonymity.observe import Setting, even, observe, uneven
 from tests.anonymity.relays import measured, theory
 
 MARGIN = 0.10
-"""By so much, in shares of one, the leader may guess better than by chance."""
+"""Tolerated success rate above chance."""
 
 
 def success(setting: Setting, known: int, updates: int) -> float:
-    """Return the leader's share of right guesses over ``updates``, when it has learned from ``known`` others."""
+    """Return the success rate on ``updates`` updates, after training on ``num_train`` others."""
     seen = observe(setting, known + updates, seed=7)
     return CuriousLeader(seen[:known]).success(seen[known:])
 
 
-def test_with_stem_and_window_it_guesses_as_by_chance() -> None:
+def test_anonymous_routing_with_window_limits_attacker_to_chance() -> None:
     setting = Setting(5, stems=True, broadcasts=False, window_s=0.6, training_s=uneven)
     assert success(setting, known=60, updates=240) < 1 / 4 + MARGIN
 
 
-def test_on_a_straight_way_it_knows_every_author() -> None:
-    """The check can fail: what it sees of updates without a stem is enough."""
+def test_direct_delivery_reveals_every_author() -> None:
+    """Positive control: the attack works without anonymous routing."""
     setting = Setting(5, stems=False, broadcasts=False, window_s=0.6, training_s=even)
     assert success(setting, known=20, updates=20) == 1.0
 
 
-def test_without_the_window_times_tell_who_is_slow() -> None:
-    """A stem alone hides nothing from a leader that knows how fast each machine trains."""
+def test_timing_reveals_authors_without_release_window() -> None:
+    """Anonymous routing alone hides nothing from an aggregator that knows each machine's speed."""
     setting = Setting(5, stems=True, broadcasts=False, window_s=0.0, training_s=uneven)
     assert success(setting, known=120, updates=40) > 0.9
 
 
-@pytest.mark.parametrize(("relays", "spies"), [(4, 1), (4, 2), (9, 1), (9, 3)])
-def test_with_spies_among_the_relays_it_guesses_as_theory_says(relays: int, spies: int) -> None:
+@pytest.mark.parametrize(("relays", "colluders"), [(4, 1), (4, 2), (9, 1), (9, 3)])
+def test_success_rate_with_colluding_relays_matches_theory(relays: int, colluders: int) -> None:
     updates = 20_000
-    expected = theory(relays, spies)
+    expected = theory(relays, colluders)
     # Four standard deviations.
-    assert measured(relays, spies, updates, random.Random(3)) == pytest.approx(
+    assert measured(relays, colluders, updates, random.Random(3)) == pytest.approx(
         expected, abs=4 * (expected * (1 - expected) / updates) ** 0.5
     )

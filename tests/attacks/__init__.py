@@ -1,1 +1,1 @@
-"""What can be read out of a round's updates: one by one, as with ``sealed``, or out of their sum, as with ``sum``."""
+"""Privacy attacks on individual updates (exchange ``sealed``) and on their secure aggregate (exchange ``sum``)."""

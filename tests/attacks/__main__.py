@@ -1,7 +1,7 @@
-"""``python -m tests.attacks``: the figures of docs/privacy.md, as tables.
+"""``python -m tests.attacks``: prints the tables of docs/privacy.md.
 
-Of five sites one attacks. It sees each other one's update, as a leader does with the exchange ``sealed``, or only the
-sum, as everybody does with ``sum``. With MNIST it takes about twenty minutes.
+One of five sites is the attacker. It sees either every other site's update, as the aggregator does with the exchange
+``sealed``, or only their sum, as every site does with ``sum``. A run with MNIST takes about twenty minutes.
 """
 
 import argparse
@@ -18,9 +18,9 @@ from tests.attacks.traces import Traces, diagnoses, names
 
 SEEDS = range(20)
 TRACES: tuple[tuple[str, Callable[[Sequence[int], int], Traces], tuple[int, ...]], ...] = (
-    ("names, sites alike", names, (300, 300, 300, 300, 300)),
+    ("names, equal sites", names, (300, 300, 300, 300, 300)),
     ("names, uneven sites", names, (300, 100, 300, 500, 700)),
-    ("diagnoses, sites alike", diagnoses, (1000, 1000, 1000, 1000, 1000)),
+    ("diagnoses, equal sites", diagnoses, (1000, 1000, 1000, 1000, 1000)),
     ("diagnoses, uneven sites", diagnoses, (1000, 300, 1000, 3000, 9000)),
 )
 MNIST = (
@@ -29,14 +29,14 @@ MNIST = (
     (Setting(rows=10_000, epochs=1, rounds=5), 5),
 )
 DIGITS = ((Setting(rows=230, epochs=5, rounds=5), 20),)
-"""The images that come with the package are few."""
+"""Smaller, because the bundled dataset has few images."""
 
 
 def main() -> None:
-    """Print how much each attack finds."""
+    """Print the results of each attack."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "mnist", type=Path, nargs="?", help="a folder with MNIST/raw, for more records than the package has"
+        "mnist", type=Path, nargs="?", help="a directory with MNIST/raw, for more records than the bundled dataset"
     )
     folder = parser.parse_args().mnist
     _print_traces()
@@ -45,8 +45,8 @@ def main() -> None:
 
 
 def _print_traces() -> None:
-    print("Which values does a site have? Found / wrong:\n")
-    print("| values | it has | its update | its masked update | the sum | it alone has | two sums, one without it |")
+    print("Inferring a site's values. True positives / false positives:\n")
+    print("| values | present | update | masked update | sum | unique to the site | two sums, one without the site |")
     print("|---|---|---|---|---|---|---|")
     all_seen = {title: [attack(patients, seed) for seed in SEEDS] for title, attack, patients in TRACES}
     for title, seen in all_seen.items():
@@ -58,8 +58,8 @@ def _print_traces() -> None:
             )
         )
         print(f"| {title} | {has:.1f} | {update} | {masked} | {total} | {alone:.1f} | {missed} |")
-    print("\nOf a value in one sum that only one site has: whose is it? Right guesses in percent:\n")
-    print("| values | right | chance |")
+    print("\nAttributing a value in the sum to the only site that has it. Accuracy in percent:\n")
+    print("| values | accuracy | chance |")
     print("|---|---|---|")
     for title, seen in all_seen.items():
         chance = 100 * np.mean([one.chance for one in seen])
@@ -67,8 +67,8 @@ def _print_traces() -> None:
 
 
 def _print_remainders() -> None:
-    print("\nA site subtracts its own update from the sum. How far is the rest from another site's update?\n")
-    print("| updates in the sum | error | names found / wrong |")
+    print("\nA site subtracts its own update from the sum. Distance of the remainder from another site's update:\n")
+    print("| updates in the sum | error | names: true / false positives |")
     print("|---|---|---|")
     for sites in (2, 3, 5):
         seen = names([300] * sites, seed=1)
@@ -76,8 +76,8 @@ def _print_remainders() -> None:
 
 
 def _print_members(mnist: Path | None) -> None:
-    print("\nWas a record trained on? True positive rate minus false positive rate, in points:\n")
-    print("| rows a site | seen | this site's, or nobody's | this site's, or another one's |")
+    print("\nMembership inference. True positive rate minus false positive rate, in percentage points:\n")
+    print("| rows per site | observed | this site vs. no site | this site vs. another site |")
     print("|---|---|---|---|")
     data = Data() if mnist is None else Data(source="mnist", path=mnist)
     with tempfile.TemporaryDirectory(prefix="attacks.") as cache:
@@ -85,13 +85,13 @@ def _print_members(mnist: Path | None) -> None:
     for setting, trials in DIGITS if mnist is None else MNIST:
         single, sums = zip(*(infer(images, setting, seed) for seed in range(trials)), strict=True)
         missing = [infer(images, setting, seed, missing=1)[1] for seed in range(trials)]
-        for seen, found in (("single updates", single), ("sums", sums), ("sums, one without it", missing)):
+        for seen, found in (("single updates", single), ("sums", sums), ("sums, one without the site", missing)):
             cells = _interval([one.site for one in found]), _interval([one.whose for one in found])
             print(f"| {setting.rows} | {seen} | {' | '.join(cells)} |", flush=True)
 
 
 def _interval(shares: Sequence[float]) -> str:
-    """Return the mean and the half of its 95 % interval, in percent."""
+    """Format the mean and the half-width of its 95 % confidence interval, in percent."""
     return f"{100 * np.mean(shares):.1f} ± {196 * np.std(shares, ddof=1) / len(shares) ** 0.5:.1f}"
 
 

@@ -1,4 +1,4 @@
-"""A round's updates, trained by the product, and their sum, made with the product's own code and masks."""
+"""Trains a round's updates and aggregates them with the product's own quantization and masking."""
 
 import secrets
 from collections.abc import Sequence
@@ -16,23 +16,23 @@ from appliance.exchange.secagg.quantization import Quantizer
 from appliance.trainer.trainer import Trainer
 
 Change = dict[str, NDArray[np.float64]]
-"""How far each tensor of a model is from the base."""
+"""The difference between a model and its base, per tensor."""
 
 
 @dataclass(frozen=True)
 class Update:
-    """What one site's training gave."""
+    """The result of one site's local training."""
 
     weights: Arrays
     samples: int
 
     def change(self, base: Arrays) -> Change:
-        """Return what whoever reads this single update learns."""
+        """Return the delta from the base model, as seen by anyone who can read this update."""
         return {name: values.astype(np.float64) - base[name] for name, values in self.weights.items()}
 
 
 def train(sites: Sequence[Trainer], base: bytes, round_: int = 1) -> list[Update]:
-    """Let each site train from the same model."""
+    """Train each site from the same base model."""
     found = []
     for site in sites:
         trained = site.train(base, round=round_, stop=Event())
@@ -42,12 +42,12 @@ def train(sites: Sequence[Trainer], base: bytes, round_: int = 1) -> list[Update
 
 
 def moved(base: Arrays, change: Change) -> Arrays:
-    """Return the model that is this far from its base."""
+    """Return the base model plus a delta."""
     return {name: (values + change[name]).astype(np.float32) for name, values in base.items()}
 
 
 class Sum:
-    """The sum of a round."""
+    """Secure aggregation of one round's updates."""
 
     def __init__(self, base: Arrays, updates: Sequence[Update]) -> None:
         self._base = base
@@ -65,16 +65,16 @@ class Sum:
         self._opened = _over(Masks(subtracted=locks), locked)
 
     def change(self, *known: int) -> Change:
-        """Return the mean change of all sites but those whose updates the reader has, such as its own."""
+        """Return the mean delta of all sites except those whose updates the attacker knows, such as its own."""
         rest = self._opened
         for site in known:
             code = self._encoded(self._updates[site])
             rest = {name: total - code[name] for name, total in rest.items()}
         samples = sum(self._code.weight(each.samples) for site, each in enumerate(self._updates) if site not in known)
-        return self._decoded(rest, samples or 1)  # nothing is left of a sum of one
+        return self._decoded(rest, samples or 1)  # the remainder of a one-site sum has no samples
 
     def masked(self, site: int) -> Change:
-        """Return what the leader reads if it takes a site's masked update for a readable one."""
+        """Return the delta that the aggregator gets by decoding a site's masked update as if it were unmasked."""
         return self._decoded(self._masked[site], self._code.weight(self._updates[site].samples))
 
     def _encoded(self, update: Update) -> dict[str, RingVector]:

@@ -1,16 +1,16 @@
-"""An attacker that is told the truth about some cases, learns from them, and guesses the others."""
+"""The attack model: a classifier trained on labelled samples and evaluated on the rest."""
 
 import numpy as np
 from numpy.typing import NDArray
 
 Features = NDArray[np.float64]
-"""What is seen of each case: [cases, features]."""
+"""The attacker's observations, of shape [samples, features]."""
 _RIDGE = 1e-3
-"""For each known case: features that hardly differ must not get weights without end."""
+"""L2 penalty per training sample. Keeps the weights of near-constant features bounded."""
 
 
 class Guesser:
-    """A linear discriminant, by least squares."""
+    """A linear discriminant, fitted by ridge regression."""
 
     def __init__(self, known: Features, classes: NDArray[np.int64]) -> None:
         self._mean, self._spread = known.mean(0), known.std(0) + 1e-9
@@ -19,7 +19,7 @@ class Guesser:
         self._weights = np.linalg.solve(squares, inputs.T @ wanted)
 
     def scores(self, cases: Features) -> Features:
-        """Return how well each class fits: [cases, classes]."""
+        """Return class scores of shape [samples, classes]."""
         found: Features = self._inputs(cases) @ self._weights
         return found
 
@@ -28,17 +28,17 @@ class Guesser:
 
 
 def right_guesses(cases: Features, classes: NDArray[np.int64]) -> float:
-    """Return the share of right guesses: of every other case, when the rest is known."""
-    order = np.argsort(classes, kind="stable")  # so that both halves have as many of each class
+    """Return the accuracy on every second sample, after training on the others."""
+    order = np.argsort(classes, kind="stable")  # stratifies the split
     cases, classes = cases[order], classes[order]
     guesser = Guesser(cases[::2], classes[::2])
     return float((guesser.scores(cases[1::2]).argmax(1) == classes[1::2]).mean())
 
 
 def advantage(members: Features, others: Features) -> float:
-    """Return the true positive rate minus the false one, of every other case, when the rest is known.
+    """Return the true positive rate minus the false positive rate on every second sample, after training on the others.
 
-    0 is chance, 1 is certainty. The best threshold for the known cases is used for the others.
+    0 is chance and 1 is certainty. The threshold is the one that is best on the training samples.
     """
     known = np.concatenate([members[::2], others[::2]])
     classes = np.repeat([1, 0], [len(members[::2]), len(others[::2])])

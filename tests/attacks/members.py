@@ -1,7 +1,7 @@
-"""Membership inference: was this record among the rows that a site trained on?
+"""Membership inference: decides whether a record was in a site's training set.
 
-The attacker is a member. It remembers how sure each model that it has seen is of the record's true class: the rounds'
-bases, its own results, and what it has seen of the other sites.
+The attacker is a cluster member. Its features are the confidence in the record's true class of every model it has
+seen: the base model of each round, its own updates, and whatever it observes of the other sites.
 """
 
 from collections.abc import Sequence
@@ -26,11 +26,11 @@ _OTHERS = range(ATTACKER + 1, SITES)
 
 @dataclass(frozen=True)
 class Advantages:
-    """Means over the sites that are attacked: true positive rate minus false positive rate.
+    """Membership advantage (true positive rate minus false positive rate), averaged over the victim sites.
 
     Attributes:
-        site: telling a record of the victim from a record that nobody has.
-        whose: telling a record of the victim from a record of another site.
+        vs_non_member: for distinguishing the victim's records from records that no site has.
+        vs_other_site: for distinguishing the victim's records from another site's records.
     """
 
     site: float
@@ -39,7 +39,7 @@ class Advantages:
 
 @dataclass(frozen=True)
 class Setting:
-    """Each site trains on ``rows`` images of its own."""
+    """The parameters of one experiment. Each site trains on its own ``rows`` images."""
 
     rows: int
     epochs: int
@@ -47,13 +47,13 @@ class Setting:
 
 
 def infer(images: Examples, setting: Setting, seed: int, missing: int | None = None) -> tuple[Advantages, Advantages]:
-    """Return how well an attacker does that reads each update, and one that reads only sums.
+    """Return the advantages of an attacker that sees each update, and of one that sees only sums.
 
-    ``missing``: this site misses the second round, and is the only one that is attacked.
+    ``missing``: a site that misses the second round. It is then the only victim.
     """
     order = np.random.default_rng(seed).permutation(len(images))
     starts = range(0, (SITES + 1) * setting.rows, setting.rows)
-    parts = [images.take(order[start : start + setting.rows]) for start in starts]  # the last one is nobody's
+    parts = [images.take(order[start : start + setting.rows]) for start in starts]  # the last is held out
     training = Training(epochs=setting.epochs, seed=seed)
     sites = [Trainer(training, AnnTask(Shard(number, part, part))) for number, part in enumerate(parts[:SITES])]
     model = sites[0].initial_model()

@@ -1,6 +1,6 @@
-"""Each attack succeeds on single updates, so that its failure on their sum means something.
+"""Attacks on secure aggregation. Each succeeds on individual updates, as a positive control for its failure on sums.
 
-``python -m tests.attacks`` tries more records and settings.
+``python -m tests.attacks`` covers more records and settings.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,37 +21,37 @@ from tests.attacks.traces import NAMES, Traces, diagnoses, names, notes
 
 
 @pytest.mark.parametrize(("attack", "patients"), [(names, 300), (diagnoses, 500)])
-def test_the_sum_tells_that_somebody_has_a_value_and_not_who(
+def test_sum_reveals_presence_of_value_but_not_its_site(
     attack: Callable[[Sequence[int], int], Traces], patients: int
 ) -> None:
     seen = [attack([patients] * 5, seed) for seed in range(4)]
     for each in seen:
         assert each.in_update == (each.values, 0)
-        # Now and then two sites' first steps of Adam cancel out exactly.
+        # Occasionally the first Adam steps of two sites cancel out exactly.
         assert each.in_sum[0] >= each.values - 1
         assert each.in_sum[1] > 2 * each.values
-        # But in the sum of a round that the site misses, what it alone has leaves no trace.
+        # A round that the site misses does expose its unique values: they are absent from that sum.
         assert each.missed[0] >= each.unique - 1
     assert np.mean([each.site for each in seen]) == pytest.approx(1 / 4, abs=0.1)
 
 
-def test_sites_of_other_sizes_are_told_apart() -> None:
-    """The guess can succeed: a large site moves the mean further."""
+def test_sum_allows_attribution_when_site_sizes_differ() -> None:
+    """Positive control for attribution: a larger site moves the mean further."""
     assert diagnoses((500, 100, 300, 900, 2700), seed=1).site > 0.5
 
 
-def test_of_two_updates_each_author_calculates_the_other() -> None:
+def test_sum_of_two_updates_reveals_each_to_other_site() -> None:
     assert names([300, 300], seed=1).error < 1e-4
     assert names([300, 300, 300], seed=1).error > 0.5
 
 
-def test_a_masked_update_tells_nothing() -> None:
+def test_masked_update_reveals_no_values() -> None:
     seen = names([300] * 5, seed=1)
-    assert seen.in_masked == (300, len(NAMES) - 300)  # it looks as if the site had all names
+    assert seen.in_masked == (300, len(NAMES) - 300)  # every name appears to be present
 
 
-def test_with_a_privacy_budget_an_update_seems_to_have_every_name(tmp_path: Path) -> None:
-    """Noise is on each number of the model, also on those that no row has touched."""
+def test_dp_noise_hides_which_names_update_contains(tmp_path: Path) -> None:
+    """DP-SGD adds noise to every parameter, including those that no sample affects."""
     _, task = notes(np.random.default_rng(1), 300)
     study = Study("notes", rounds=Rounds(last=5), privacy=Privacy(epsilon=3.0))
     site = Trainer(Training(), task, account=open_account(tmp_path, "notes", None, study, task))
@@ -61,7 +61,7 @@ def test_with_a_privacy_budget_an_update_seems_to_have_every_name(tmp_path: Path
     assert change.any(1).all()
 
 
-def test_the_sum_hides_who_has_a_record(tmp_path: Path) -> None:
+def test_sum_hides_which_site_holds_record(tmp_path: Path) -> None:
     images = datasets.load(Data(), tmp_path).training
     pairs = [infer(images, Setting(rows=230, epochs=5, rounds=1), seed) for seed in range(2)]
     assert np.mean([single.whose for single, _ in pairs]) > 0.08

@@ -1,4 +1,4 @@
-"""Numbers of a model that change only if a certain value is in the rows: a name's embedding, a category's weights."""
+"""Leakage through parameters that change only if a value is in the data: a name's embedding, a category's weights."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,11 +18,11 @@ from tests.attacks.exchange import Change, Sum, moved, train
 from tests.attacks.guesser import right_guesses
 
 Present = NDArray[np.bool_]
-"""Which site has which value: [sites, values]."""
+"""Presence of each value at each site, of shape [sites, values]."""
 ATTACKER, VICTIM = 0, 1
 
 _WORDS, _NOTE = 200, 6
-"""Words that are no names, and how many of them a patient's note has."""
+"""The number of words other than names, and the number of such words per note."""
 _FIRST = [a + b for a in "BCDFGHJKLMNPRST" for b in "aeiou"]
 _LAST = [a + b for a in "bdflmnrstv" for b in ("a", "an", "e", "en", "in", "o")]
 NAMES = [first + last for first in _FIRST for last in _LAST]
@@ -31,19 +31,19 @@ NAMES = [first + last for first in _FIRST for last in _LAST]
 
 @dataclass(frozen=True)
 class Traces:
-    """What an attacker finds.
+    """The results of one attack.
 
     Attributes:
-        values: how many the victim has.
-        in_update: how many of them its single update tells, and how many that it does not have.
-        in_masked: the same of what the victim sends to the leader with ``sum``.
-        in_sum: the same of the sum of all sites but the attacker.
-        error: how far that sum's mean is from the victim's update, in lengths of that update.
-        site: share of right guesses whose a value in the sum is, of values that only one site has.
-        chance: the same for an attacker that always names the site with the most values.
-        missed: what the victim alone has, found by a round that it misses: these values leave no trace in that sum. And
-            how many are taken for such wrongly.
-        unique: how many values the victim alone has.
+        values: the number of values that the victim has.
+        in_update: true and false positives, from the victim's individual update.
+        in_masked: the same, from the victim's masked update.
+        in_sum: the same, from the sum of all sites except the attacker.
+        error: the distance of that sum's mean from the victim's update, relative to the update's L2 norm.
+        attribution_accuracy: accuracy of guessing the site of a value in the sum, for values that only one site has.
+        chance: the same for a baseline that always guesses the site with the most such values.
+        by_differencing: true and false positives for the victim's unique values, found because they are absent from
+            the sum of a round that the victim misses.
+        unique: the number of values that only the victim has.
     """
 
     values: int
@@ -58,7 +58,7 @@ class Traces:
 
 
 def names(patients: Sequence[int], seed: int) -> Traces:
-    """Train a text model on notes, each of which begins with a patient's first name."""
+    """Attack a text model trained on notes that each begin with a patient's first name."""
     source = np.random.default_rng(seed)
     present = np.zeros((len(patients), len(NAMES)), bool)
     tasks: list[Task] = []
@@ -70,7 +70,7 @@ def names(patients: Sequence[int], seed: int) -> Traces:
 
 
 def notes(source: np.random.Generator, count: int, site: int = 0) -> tuple[NDArray[np.int64], Task]:
-    """Return which names a site's patients have, and the task on their notes."""
+    """Return the indices of the names of a site's patients, and a task on their notes."""
     chosen = source.choice(len(NAMES), count, replace=False)
     words = source.integers(_WORDS, size=(count, _NOTE))
     texts = torch.from_numpy(np.column_stack([chosen, len(NAMES) + words]))
@@ -79,7 +79,7 @@ def notes(source: np.random.Generator, count: int, site: int = 0) -> tuple[NDArr
 
 
 def diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Traces:
-    """Train the product's task for tables. Half of the rare diagnoses occur: each in one row of one site."""
+    """Attack the built-in tabular task. Half of the rare diagnoses occur, each in one row of one site."""
     source = np.random.default_rng(seed)
     present = np.zeros((len(patients), rare), bool)
     present[source.integers(len(patients), size=rare // 2), source.permutation(rare)[: rare // 2]] = True
@@ -96,18 +96,18 @@ def diagnoses(patients: Sequence[int], seed: int, rare: int = 200) -> Traces:
         rows = torch.from_numpy(np.column_stack([age, codes]).astype(np.float32))
         samples = Samples(rows, torch.from_numpy((age + source.standard_normal(count) > 0).astype(np.int64)))
         tasks.append(TabularTask(options, samples, samples, site))
-    # The network's inputs are three for the age, then one for each diagnosis, then one for all others.
+    # The network has three inputs for the age, one per diagnosis, and one for unknown diagnoses.
     return _follow(present, tasks, lambda change: change["1.weight"].T[4:-1], seed)
 
 
 class Notes(Task):
-    """Classifies texts: the mean of the words' embeddings, and a linear layer."""
+    """A text classifier: mean word embedding followed by a linear layer."""
 
     name = "notes"
     classes = 2
 
     def network(self) -> nn.Module:
-        """As ``Task.network``."""
+        """Build the text classifier."""
         return _Text()
 
 
@@ -125,7 +125,7 @@ class _Text(nn.Module):
 def _follow(
     present: Present, tasks: Sequence[Task], traces: Callable[[Change], NDArray[np.float64]], seed: int
 ) -> Traces:
-    """``traces``: returns the numbers that only one value changes, [values, numbers]."""
+    """Run the attack. ``select`` extracts the parameters specific to each value, of shape [values, parameters]."""
     sites = [Trainer(Training(seed=seed), task) for task in tasks]
     model = sites[0].initial_model()
     base = parse_model(model, sites[0].layout)

@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzing of everything that parses bytes from the network or the disk (python -m tests.fuzz)."""
+"""Coverage-guided fuzzing of every parser of network or disk input (python -m tests.fuzz)."""

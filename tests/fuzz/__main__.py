@@ -1,7 +1,7 @@
 """Run targets under a coverage-guided fuzzer: python -m tests.fuzz TARGET --seconds N, or --all.
 
-Instrumented is the package ``appliance`` alone. What msgspec, cryptography and NumPy parse is compiled: the fuzzer sees
-what our code makes of their answers, and not where they branch. Msgpack is mutated as values (``structure``).
+Only the package ``appliance`` is instrumented. The parsers of msgspec, cryptography and NumPy are native code, so the
+fuzzer sees how our code handles their results but not their own branches. ``structure`` mutates msgpack by value.
 """
 
 import argparse
@@ -17,22 +17,22 @@ from pathlib import Path
 FOLDER = Path(__file__).parent
 CORPUS = FOLDER / "corpus"
 LARGEST = 4095
-"""Bytes of an input; so no file of the corpus has 4 KiB."""
+"""Keeps every corpus file under 4 KiB."""
 MOST_FILES = 40
-"""Of one target in the corpus."""
+"""Maximum number of corpus files per target."""
 _LAST = re.compile(r"#(\d+)\s+DONE\s+cov: (\d+) ft: (\d+) corp: (\d+)/")
 
 
 def main() -> int:
-    """Run what the command line says; exit 1 if there is a finding."""
+    """Run the command line; return 1 if there is a finding."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("target", nargs="?", help="a name in tests/fuzz/targets.py")
-    parser.add_argument("--all", action="store_true", help="every target, one after another")
-    parser.add_argument("--seconds", type=int, default=30, help="for each target")
-    parser.add_argument("--at-once", type=int, default=1, help="targets side by side")
-    parser.add_argument("--log", type=Path, help="where the fuzzer's own words go, a file a target; and findings")
+    parser.add_argument("--all", action="store_true", help="run every target")
+    parser.add_argument("--seconds", type=int, default=30, help="time per target")
+    parser.add_argument("--at-once", type=int, default=1, help="number of targets to run in parallel")
+    parser.add_argument("--log", type=Path, help="directory for findings and for one fuzzer log per target")
     parser.add_argument("--keep", action="store_true", help="add small inputs that found new branches to the corpus")
-    parser.add_argument("--seeds", action="store_true", help="write the valid examples into the corpus anew")
+    parser.add_argument("--seeds", action="store_true", help="regenerate the seed inputs in the corpus")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.seeds:
@@ -53,8 +53,8 @@ def main() -> int:
 
 
 def _fuzz(name: str, seconds: int, found: Path) -> None:
-    """Fuzz in this process, which ends with it; new inputs go to the folder ``found``."""
-    import atheris  # noqa: PLC0415 - what only replays the corpus does without it
+    """Fuzz in this process, which exits afterwards. New inputs are written to ``output_dir``."""
+    import atheris  # noqa: PLC0415 - not needed to replay the corpus
 
     with atheris.instrument_imports(include=["appliance"], enable_loader_override=False):
         from tests.fuzz.structure import MUTATORS  # noqa: PLC0415
@@ -66,7 +66,7 @@ def _fuzz(name: str, seconds: int, found: Path) -> None:
     if (mutator := MUTATORS.get(name)) is None:
         atheris.Setup(arguments, TARGETS[name])
     else:
-        # libFuzzer's own mutations stay part of it: of whole inputs now and then, and of each text and byte string.
+        # The custom mutator still uses libFuzzer's: sometimes on the whole input, and on strings and byte strings.
         atheris.Setup(
             arguments,
             TARGETS[name],
@@ -76,7 +76,7 @@ def _fuzz(name: str, seconds: int, found: Path) -> None:
 
 
 def _run(name: str, seconds: int, log: Path, *, keep: bool) -> bool:
-    """Fuzz in a child process and print a line about it; False if there is a finding."""
+    """Fuzz in a child process and print a summary line. Return False if there is a finding."""
     found = log / f"{name}.found"
     shutil.rmtree(found, ignore_errors=True)
     found.mkdir()
@@ -97,7 +97,7 @@ def _run(name: str, seconds: int, log: Path, *, keep: bool) -> bool:
 
 
 def _keep(found: Path, corpus: Path) -> None:
-    """Copy the smallest new inputs, as many as the corpus may have."""
+    """Copy the smallest new inputs into the corpus, up to its size limit."""
     room = MOST_FILES - len(list(corpus.iterdir()))
     smallest = sorted(found.iterdir(), key=lambda path: (path.stat().st_size, path.name))
     for path in smallest[: max(0, room)]:

@@ -1,6 +1,6 @@
-"""Targets behind a check that stops a fuzzer: a checksum or a key that is put right here, or agreement on the entry.
+"""Targets for parsers behind a check that a fuzzer cannot pass: a checksum, a key, or consensus on an entry.
 
-A fuzzer can't make a checksum, and someone who writes files can; it has no key, and a member of the cluster has one.
+The targets satisfy the check themselves, since anyone who can write files can compute a checksum and members have keys.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ _entries_decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
 def kept_update(content: bytes, scratch: Path) -> None:
-    """The update that a node keeps: its record, under a sound checksum; or the file as it is."""
+    """Fuzz the pending update: a record wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node kept update 2\n"
     whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
     folder = scratch / "updates"
@@ -34,7 +34,7 @@ def kept_update(content: bytes, scratch: Path) -> None:
     (folder / "update").write_bytes(whole)
     found = store.get()
     if not isinstance(found, PendingUpdate):
-        assert not (folder / "update").exists(), "what can't be read is removed"
+        assert not (folder / "update").exists(), "an unreadable file must be moved away"
         return
     store.save(found, weights)
     again = store.get()
@@ -42,7 +42,7 @@ def kept_update(content: bytes, scratch: Path) -> None:
 
 
 def residual(content: bytes, scratch: Path) -> None:
-    """What encoding lost of an update: its record, under a sound checksum; or the file as it is."""
+    """Fuzz the compression residual: a record wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node residual 1\n"
     whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
     folder = scratch / "residuals"
@@ -50,14 +50,14 @@ def residual(content: bytes, scratch: Path) -> None:
     (folder / "residual").write_bytes(whole)
     found = store.get()
     if not isinstance(found, Residual):
-        assert not (folder / "residual").exists(), "what can't be read is removed"
+        assert not (folder / "residual").exists(), "an unreadable file must be moved away"
         return
     store.put_next(found)
     store.resolve_next(found.update_id, found.key_id)
 
 
 def checkpoint(content: bytes, scratch: Path) -> None:
-    """The checkpoint of a training: its header and tensors, under a sound checksum; or the file as it is."""
+    """Fuzz the training checkpoint: header and tensors wrapped in a valid checksum, or the raw file."""
     magic = b"p2pfl-node checkpoint 1\n"
     whole = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
     folder = scratch / "training"
@@ -65,14 +65,14 @@ def checkpoint(content: bytes, scratch: Path) -> None:
     (folder / "checkpoint").write_bytes(whole)
     found = store.load()
     if not isinstance(found, Checkpoint):
-        assert not (folder / "checkpoint").exists(), "what can't be read is removed"
+        assert not (folder / "checkpoint").exists(), "an unreadable file must be moved away"
         return
     store.save(found)
     assert store.load() == found
 
 
 def studies(content: bytes) -> None:
-    """Entries that a leader had committed, or the state in a snapshot: whoever can read it can show it to others."""
+    """Fuzz committed entries and snapshot state. Accepted state must round-trip through JSON and snapshots."""
     with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         _check_core(_entries_decoder.decode(content))
     _check_core([content[: consensus_messages.MAX_ENTRY_BYTES]])
@@ -112,7 +112,7 @@ def _new_core() -> NodeCore:
 
 
 def shard(content: bytes, scratch: Path) -> None:
-    """The file of a node's shard; what is read of it can be learnt from."""
+    """Fuzz a shard file. An accepted shard must have shapes that training can use."""
     file = scratch / "shard.safetensors"
     file.write_bytes(content)
     try:

@@ -1,6 +1,6 @@
-"""Targets that run a core of consensus: it hears whatever a member says, and begins with whatever a disk has.
+"""Targets that feed a Raft core arbitrary messages from a member, or start it from arbitrary files.
 
-An error that is not documented would end consensus on that node.
+An undocumented exception would stop consensus on that node.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ MEMBERS = ("node1", "node2", "node3")
 
 @functools.cache
 def cluster() -> Bench:
-    """Return a cluster in which a leads, b and c follow, and d hears nobody and asks for a trial."""
+    """Return a cluster in which a is leader, b and c are followers, and d is partitioned and requests pre-votes."""
     bench = Bench(4, guarded=True)
     bench.stand("a")
     bench.pass_time(2 * HEARTBEAT)
@@ -42,7 +42,7 @@ def cluster() -> Bench:
 
 
 def member(content: bytes) -> None:
-    """A message of consensus, as a leader, a follower and a candidate hear it from a member."""
+    """Deliver a consensus message from a member to a leader, a follower and a candidate."""
     try:
         message = decode(content)
     except RemoteError:
@@ -58,7 +58,7 @@ def member(content: bytes) -> None:
 
 
 def begin(opened: ConsensusLog) -> Raft:
-    """Return a core that begins with what a disk has."""
+    """Start a Raft core from the recovered log."""
     return Raft(
         node="node1",
         bootstrap=membership.make_membership(MEMBERS),
@@ -72,7 +72,7 @@ def begin(opened: ConsensusLog) -> Raft:
 
 
 def voters(content: bytes, scratch: Path) -> None:
-    """The file that says who votes: under a sound checksum, or as it is."""
+    """Fuzz the voter history file: wrapped in a valid frame, or raw."""
     folder = scratch / "voters"
     folder.mkdir(exist_ok=True)
     (folder / "vote").write_bytes(wal.encode_frame(msgspec.msgpack.encode([("vote", 3, None)])))
@@ -88,7 +88,7 @@ def voters(content: bytes, scratch: Path) -> None:
 
 
 def certificates(content: bytes, identity: NodeIdentity, scratch: Path) -> None:
-    """A certificate that a member shows; the file of those that a node knows, with a sound checksum or as it is."""
+    """Fuzz a certificate sent by a member, and the file of known certificates: wrapped in a valid frame, or raw."""
     file = scratch / "certificates"
     for written in (b"", content, wal.encode_frame(content)):
         file.write_bytes(written) if written else file.unlink(missing_ok=True)

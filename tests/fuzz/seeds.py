@@ -1,4 +1,4 @@
-"""Valid examples for each target, from which fuzzing starts (python -m tests.fuzz --seeds writes them)."""
+"""Valid seed inputs for each target (written by python -m tests.fuzz --seeds)."""
 
 import copy
 import functools
@@ -148,7 +148,7 @@ _EXAMPLES = shards.Examples(np.zeros((1, 28, 28), np.uint8), np.array([7], np.ui
 
 
 def write() -> None:
-    """Write the examples into the corpus, beside what runs have found."""
+    """Write the seeds into the corpus, keeping the inputs that fuzzing has found."""
     for target, contents in _examples().items():
         folder = CORPUS / target
         folder.mkdir(parents=True, exist_ok=True)
@@ -176,7 +176,7 @@ def _examples() -> dict[str, list[bytes]]:
         "consensus": list(_said()),
         "member": list(_said()),
         "voters": [msgspec.msgpack.encode(_history().disks["a"].state.roll)],
-        "snapshot": [snapshot, msgspec.msgpack.encode(msgspec.msgpack.decode(snapshot)[:-1])],  # as of version 0.1
+        "snapshot": [snapshot, msgspec.msgpack.encode(msgspec.msgpack.decode(snapshot)[:-1])],  # 0.1 format
         "log": list(_log_files(snapshot)),
         "certificate": list(_certificates()),
         "certificates": list(_known_certificates()),
@@ -192,7 +192,7 @@ def _examples() -> dict[str, list[bytes]]:
 
 
 def _committed() -> Iterator[bytes]:
-    """Yield entries, each alone and all in a list, and what they amount to."""
+    """Yield each entry, the list of all entries, and the resulting state."""
     studies, entries = Studies(), []
     for number, change in enumerate(_CHANGES):
         committed = CommittedChange(number.to_bytes(16), "node0", 1.8e9, change)
@@ -228,7 +228,7 @@ def _tables() -> Iterator[bytes]:
 
 
 def _frames() -> bytes:
-    """Return what comes first on a lane."""
+    """Return the first frames of a consensus stream."""
     hello = msgspec.msgpack.encode(Hello(1, b"12345678", 0))
     names = msgspec.msgpack.encode(["node0", "node1"])
     return (
@@ -257,7 +257,7 @@ def _lists(serials: list[int]) -> tuple[bytes, bytes]:
 
 
 def _models() -> Iterator[bytes]:
-    """Yield the network alone, and with each state."""
+    """Yield a model without server optimizer state, then with each further moment."""
     arrays = {tensor.name: np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
     yield serialize_model(arrays, LAYOUT)
     for moment in get_args(Moment):
@@ -275,7 +275,7 @@ def _encoded_updates() -> Iterator[bytes]:
 
 @functools.cache
 def _history() -> Bench:
-    """Return a cluster that has gone on from the one that hears this: all is said that members can say."""
+    """Return a continuation of the fuzzed cluster in which every type of consensus message has been sent."""
     bench = copy.deepcopy(cluster())
     bench.sent.clear()
     bench.propose("a", b"two")
@@ -295,7 +295,7 @@ def _history() -> Bench:
 
 
 def _said() -> Iterator[bytes]:
-    """Yield the first message of each kind, and of each kind of claim, as members say them."""
+    """Yield the first real message of each type, and of each vote kind."""
     bench, seen = _history(), set()
     messages: list[consensus.RaftMessage] = [message for _, _, message in bench.sent]
     for message in [*messages, consensus.SnapshotOffer(1, 9), bench.nodes["a"].build_ping()]:
@@ -308,7 +308,7 @@ def _said() -> Iterator[bytes]:
 
 
 def _log_files(snapshot: bytes) -> Iterator[bytes]:
-    """Yield a byte that says which file it is, and the file (``targets.log``)."""
+    """Yield inputs for ``targets.log``: a byte that selects the file, then its content."""
     state = _history().disks["a"].state
     vote = msgspec.msgpack.encode([("vote", 3, "node1", state.risen)])
     old_vote = msgspec.msgpack.encode([("vote", 3, "node1")])
@@ -353,7 +353,7 @@ def _certificates() -> Iterator[bytes]:
 
 
 def _known_certificates() -> Iterator[bytes]:
-    """Yield one, and what the file has of several."""
+    """Yield a single certificate, and the file content for several."""
     shown = [authority().issue(name, generate_key().public_key(), now=WHEN) for name in ("node1", "node2")]
     written = [each.public_bytes(Encoding.DER) for each in shown]
     yield written[0]

@@ -1,8 +1,8 @@
-"""Mutations that know msgpack: a value is decoded, changed in one or a few places, and encoded again.
+"""Structure-aware msgpack mutation: decodes a value, changes it in a few places, and re-encodes it.
 
-A byte that is flipped in msgpack most often makes it none at all, and ends at the decoder. What is changed here as a
-value is msgpack again, and gets as far as our own checks. Pure, and the same for the same seed: libFuzzer's own
-mutation of bytes is handed in.
+Flipping a byte usually makes msgpack invalid, so the input stops at the decoder. A mutated value is still valid msgpack
+and reaches our own validation. The functions are pure and deterministic for a seed; libFuzzer's byte-level mutator is
+passed in.
 """
 
 import math
@@ -14,17 +14,17 @@ import msgspec
 from appliance.storage import wal
 
 Bytes = Callable[[bytes, int], bytes]
-"""Changes any bytes, which may have a length afterwards."""
+"""A byte-level mutator. Takes the input and the maximum output size."""
 Mutator = Callable[[bytes, int, int], bytes]
-"""Bytes, how many may come of them, and a seed."""
+"""Takes the input, the maximum output size and a seed."""
 
 FRAMED = 0x80
-"""In the first byte of an input of the target ``log``: the rest is to be put into a frame."""
+"""Flag in the first byte of an input for the target ``log``: wrap the rest in a valid frame."""
 PLAIN_SHARE = 0.2
-"""Of the mutations that stay libFuzzer's: the encoding itself is to be attacked too."""
+"""Fraction of mutations left to libFuzzer, so that the encoding itself is fuzzed too."""
 _MOST_CHANGES = 3
 _DEEP = 60
-"""Nesting that is gone into; msgspec stops far later, and says so by itself."""
+"""Maximum nesting depth to traverse. msgspec has a much higher limit, which it enforces itself."""
 
 _VALUES: tuple[object, ...] = (
     *(
@@ -50,18 +50,18 @@ _VALUES: tuple[object, ...] = (
     *("", "\x00", "\n", "node1", "é", "a" * 64, b"", bytes(8), bytes(32), bytes(256)),
 )
 _BROKEN = (msgspec.MsgspecError, UnicodeError, RecursionError, TypeError, ValueError, OverflowError)
-"""What decoding any bytes can raise, and encoding what became of them: a key that can't be one, a date before all."""
+"""Errors from decoding arbitrary bytes or re-encoding the result, e.g. for an invalid key or an out-of-range date."""
 
 
 def mutate(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
-    """Return bytes that differ from ``content`` in a few values, or as ``plain`` makes them if they are no msgpack."""
+    """Mutate a few values in ``content``, or fall back to ``mutate_bytes`` if it is not msgpack."""
     chance = random.Random(seed)
     changed = None if chance.random() < PLAIN_SHARE else _mutated(content, chance, plain)
     return plain(content, most) if changed is None or len(changed) > most else changed
 
 
 def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
-    """Mutate an input of the target ``log``: a byte that says what the rest is, and msgpack, bare or in frames."""
+    """Mutate an input for the target ``log``: a selector byte followed by msgpack, bare or in frames."""
     chance = random.Random(seed)
     if len(content) < 2 or chance.random() < PLAIN_SHARE:
         return plain(content, most)
@@ -82,7 +82,7 @@ def mutate_log(content: bytes, most: int, seed: int, plain: Bytes) -> bytes:
 
 
 def _mutated(content: bytes, chance: random.Random, plain: Bytes) -> bytes | None:
-    """Return the msgpack with changes; None if it is none, or can't be written any more."""
+    """Return mutated msgpack, or None if the input cannot be decoded or the result cannot be encoded."""
     try:
         value = msgspec.msgpack.decode(content)
         for _ in range(chance.randint(1, _MOST_CHANGES)):
@@ -93,7 +93,7 @@ def _mutated(content: bytes, chance: random.Random, plain: Bytes) -> bytes | Non
 
 
 def _inside(value: object, depth: int = 0) -> list[object]:
-    """Return a value and all in it."""
+    """Return a value and all values nested in it."""
     found = [value]
     if depth < _DEEP:
         for each in _children(value):
@@ -108,9 +108,9 @@ def _children(value: object) -> list[object]:
 
 
 def _changed(value: object, chance: random.Random, plain: Bytes, others: list[object]) -> object:
-    """Return the value with one change: in one of its parts, mostly, or of itself."""
+    """Apply one mutation, usually to a nested value and otherwise to the value itself."""
     children = _children(value)
-    if children and chance.random() < 0.8:  # the leaves are where most checks look
+    if children and chance.random() < 0.8:  # most validation is on the leaves
         chosen = chance.randrange(len(children))
         part = _changed(children[chosen], chance, plain, others)
         if isinstance(value, dict):
@@ -132,7 +132,7 @@ def _of_its_kind(value: object, chance: random.Random, plain: Bytes, others: lis
         case str():
             return plain(value.encode(), len(value) + 16).decode(errors="replace")
         case bytes():
-            # Statements, entries and states are msgpack in msgpack.
+            # Statements, entries and states are nested msgpack.
             inner = _mutated(value, chance, plain) if value and chance.random() < 0.7 else None
             return plain(value, len(value) + 16) if inner is None else inner
         case list():
@@ -174,4 +174,4 @@ MUTATORS: dict[str, Callable[[bytes, int, int, Bytes], bytes]] = {
     ),
     "log": mutate_log,
 }
-"""For the targets whose input is msgpack, or holds it; the others are left to libFuzzer."""
+"""Mutators for the targets whose input is or contains msgpack. The other targets use libFuzzer's default."""

@@ -1,4 +1,4 @@
-"""Targets for studies of tables: what another site tells of its columns, and a site's own file."""
+"""Targets for tabular studies: column statistics from another site, and a site's own data file."""
 
 import contextlib
 from pathlib import Path
@@ -12,7 +12,7 @@ SUMMED_COLUMNS = 2
 
 
 def sums(content: bytes) -> None:
-    """What a site tells of its columns."""
+    """Fuzz the column sums that a site reports."""
     try:
         parsed = ColumnSums.parse(content, SUMMED_COLUMNS)
     except RemoteError:
@@ -22,7 +22,7 @@ def sums(content: bytes) -> None:
 
 
 def table(content: bytes, scratch: Path) -> None:
-    """A file, whatever it is: CSV, Parquet, or none of them."""
+    """Fuzz a table file: CSV, Parquet, or neither."""
     path = scratch / "table"
     path.write_bytes(content)
     with contextlib.suppress(OperatorError):

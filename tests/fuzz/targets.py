@@ -1,7 +1,7 @@
-"""One function for each parser: it takes any bytes, and only the errors that the parser documents stay in it.
+"""One fuzz target per parser. A target accepts any bytes, and catches only the errors that the parser documents.
 
-Whatever else comes out is a finding. Where a parser has a writer, what was parsed is also written and parsed again: the
-two must agree. Written forms are compared and not values, for NaN is not equal to itself.
+Any other exception is a finding. If the parser has a serializer, the result must also round-trip. Serialized forms are
+compared instead of values, because NaN is not equal to itself.
 """
 
 import atexit
@@ -61,16 +61,16 @@ COUNTED_CLASSES = (0, 101)
 ENCODINGS: tuple[Encoding, ...] = ("float32", "float16", "int8")
 CLUSTER = "demo"
 WHEN = datetime(2026, 6, 1, tzinfo=UTC)
-"""The certificates in the corpus are valid then."""
+"""A time at which the certificates in the corpus are valid."""
 
 WITH_SNAPSHOT = 0x40
-"""In the first byte of what ``log`` takes: a snapshot lies beside the log."""
+"""Flag in the first byte of an input for ``log``: the directory also contains a snapshot."""
 
 _BESIDE_A_LOG = Snapshot(2, 2, membership.make_membership(MEMBERS), {}, None, {}, b"")
 _AUTHORITY = Path(__file__).with_name("authority.pem")
 _SCRATCH = tempfile.TemporaryDirectory(
     prefix="p2pfl-fuzz-",
-    dir="/dev/shm" if Path("/dev/shm").is_dir() else None,  # noqa: S108 - memory is quicker
+    dir="/dev/shm" if Path("/dev/shm").is_dir() else None,  # noqa: S108 - tmpfs is faster
 )
 atexit.register(_SCRATCH.cleanup)
 
@@ -81,7 +81,7 @@ def recipient() -> PrivateKey:
 
 
 def authority() -> Authority:
-    """Return the authority of the certificates in the corpus."""
+    """Return the CA that issued the certificates in the corpus."""
     return Authority.parse(_AUTHORITY.read_bytes(), _AUTHORITY.read_bytes())
 
 
@@ -100,7 +100,7 @@ _VERIFIER = StatementVerifier(TrustStore.from_authority(_CA), CLUSTER, MEMBERS, 
 
 
 def mesh(content: bytes) -> None:
-    """A message of the mesh."""
+    """Fuzz a mesh message."""
     try:
         message = messages.decode_mesh(content)
     except RemoteError:
@@ -110,7 +110,7 @@ def mesh(content: bytes) -> None:
 
 
 def statement(content: bytes) -> None:
-    """What a leader signed."""
+    """Fuzz the payload of a signed leader statement."""
     try:
         message = messages.decode_statement(content)
     except RemoteError:
@@ -120,7 +120,7 @@ def statement(content: bytes) -> None:
 
 
 def to_leader(content: bytes) -> None:
-    """The content of an envelope for the leader, with its padding and without."""
+    """Fuzz the plaintext of an envelope for the aggregator, with and without padding."""
     for unpadded in (False, True):
         try:
             part = memoryview(content) if unpadded else unpad(content)
@@ -134,7 +134,7 @@ def to_leader(content: bytes) -> None:
 
 
 def to_participant(content: bytes) -> None:
-    """The content of an envelope for a participant."""
+    """Fuzz the plaintext of an envelope for a participant."""
     try:
         message = messages.decode_to_participant(content)
     except RemoteError:
@@ -144,7 +144,7 @@ def to_participant(content: bytes) -> None:
 
 
 def envelope(content: bytes) -> None:
-    """A sealed envelope: its header, and all of it with a key that the corpus was made with."""
+    """Fuzz an envelope: its header, and decryption with the keys that the corpus was made with."""
     try:
         header = parse_header(content)
         assert format_header(header) == content[: header.size]
@@ -164,7 +164,7 @@ def envelope(content: bytes) -> None:
 
 
 def revocations(content: bytes) -> None:
-    """A revocation list."""
+    """Fuzz a CRL."""
     try:
         found = parse_crl(content, _CA.certificate)
     except RemoteError:
@@ -173,7 +173,7 @@ def revocations(content: bytes) -> None:
 
 
 def model(content: bytes) -> None:
-    """A model's bytes in safetensors form, with a strategy's state or without."""
+    """Fuzz a model in safetensors format, with or without strategy state."""
     try:
         arrays = parse_model(content, LAYOUT)
     except RemoteError:
@@ -188,7 +188,7 @@ def model(content: bytes) -> None:
 
 
 def encoded_update(content: bytes) -> None:
-    """An update in each of the encodings. What is decoded is finite, and can be encoded again, with its residual."""
+    """Fuzz an update in each encoding. A decoded update must be finite, and re-encodable with its residual."""
     base = {tensor.name: np.ones(tensor.shape, np.float32) for tensor in LAYOUT}
     for encoding in ENCODINGS:
         try:
@@ -203,7 +203,7 @@ def encoded_update(content: bytes) -> None:
 
 
 def counts(content: bytes) -> None:
-    """A site's counts, without classes or with so many that there are no histograms."""
+    """Fuzz a site's evaluation statistics, with no classes and with too many classes for histograms."""
     for classes in COUNTED_CLASSES:
         try:
             parsed = Counts.parse(content, classes)
@@ -214,7 +214,7 @@ def counts(content: bytes) -> None:
 
 
 def lane(content: bytes) -> None:
-    """What comes on a lane: the same frames whole and byte by byte."""
+    """Fuzz a consensus stream. It must yield the same frames whether fed at once or byte by byte."""
     assert _frames_in([content]) == _frames_in(bytes([byte]) for byte in content)
 
 
@@ -232,7 +232,7 @@ def _frames_in(parts: Iterable[bytes]) -> list[tuple[int, bytes]]:
 
 
 def consensus(content: bytes) -> None:
-    """A message of consensus."""
+    """Fuzz a consensus message."""
     try:
         message = consensus_messages.decode(content)
     except RemoteError:
@@ -242,7 +242,7 @@ def consensus(content: bytes) -> None:
 
 
 def snapshot(content: bytes) -> None:
-    """A snapshot of consensus."""
+    """Fuzz a Raft snapshot."""
     try:
         parsed = decode_snapshot(content)
     except RemoteError:
@@ -253,11 +253,11 @@ def snapshot(content: bytes) -> None:
 
 
 def log(content: bytes) -> None:
-    """The files of consensus on disk. The first byte says which: as they are, or as the payload of a sound frame; and
-    whether a log has a snapshot beside it.
+    """Fuzz the consensus files on disk.
 
-    A checksum stops a fuzzer, and not someone who can write files: so it is put right here. What is opened is what
-    consensus begins with, which must be able to.
+    The first byte selects the file, whether the input is raw or wrapped in a valid frame, and whether a snapshot
+    exists. Wrapping is needed because a checksum stops a fuzzer, but not an attacker who can write files. Raft must be
+    able to start from any log that opens.
     """
     if not content:
         return
@@ -279,11 +279,11 @@ def log(content: bytes) -> None:
     rafts.begin(opened)
     with ConsensusLog(folder) as opened:
         again = opened.hard_state, dataclasses.replace(opened.recovered, entries=tuple(opened.recovered.entries))
-    assert again == found, "opening it changed what it says"
+    assert again == found, "opening the log changed its content"
 
 
 def certificate(content: bytes) -> None:
-    """A certificate from a peer (DER) or from a file (PEM), and a request for one."""
+    """Fuzz a certificate from a peer (DER) or from a file (PEM), and a CSR."""
     with contextlib.suppress(RemoteError):
         _VERIFIER.verify(messages.SignedStatement(b"payload", content, content[:256]))
     file = Path(_SCRATCH.name) / "certificate.pem"
@@ -308,7 +308,7 @@ def certificate(content: bytes) -> None:
 
 
 def configuration(content: bytes) -> None:
-    """A configuration file; what it says is written as another file, which must say the same."""
+    """Fuzz a configuration file. An accepted one must round-trip."""
     file = Path(_SCRATCH.name) / "node.toml"
     file.write_bytes(content)
     try:
@@ -320,7 +320,7 @@ def configuration(content: bytes) -> None:
 
 
 def study_file(content: bytes) -> None:
-    """A study file; the study is written as another file, and in what the log and the trainer get, all alike."""
+    """Fuzz a study file. An accepted one must round-trip through TOML, msgpack (the log) and JSON (the trainer)."""
     file = Path(_SCRATCH.name) / "study.toml"
     file.write_bytes(content)
     try:
@@ -333,7 +333,7 @@ def study_file(content: bytes) -> None:
 
 
 def tokens(content: bytes) -> None:
-    """What members and leaders send each other about tokens: the blinded message, its signature, and the token."""
+    """Fuzz the messages of the blind token protocol: the blinded message, its signature, and the token."""
     mint = TokenIssuer(_RECIPIENT.rsa, lambda length: b"\x05" * length)
     wallet = TokenClient(ROUND_KEY)
     for use in (

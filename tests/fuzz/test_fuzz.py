@@ -1,4 +1,4 @@
-"""The corpus and its neighbours through each target, and one second under the fuzzer, where it is installed."""
+"""Replays the corpus and mutations of it through each target, and runs atheris for one second if it is installed."""
 
 import importlib.util
 import random
@@ -16,30 +16,30 @@ from tests.fuzz.targets import TARGETS
 
 CORPUS = Path(__file__).with_name("corpus")
 INPUTS = 500
-"""For each target."""
+"""Number of mutated inputs per target."""
 
 
 def _bytewise(content: bytes, most: int, _: int, plain: Bytes) -> bytes:
-    """Mutate what is no msgpack."""
+    """Mutate an input that is not msgpack."""
     return plain(content, most)
 
 
-def test_each_target_has_a_corpus() -> None:
+def test_every_target_has_corpus() -> None:
     assert {path.name for path in CORPUS.iterdir()} == TARGETS.keys()
     assert all(any((CORPUS / name).iterdir()) for name in TARGETS)
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_the_corpus_raises_nothing_that_is_not_documented(name: str) -> None:
+def test_corpus_raises_only_documented_errors(name: str) -> None:
     for file in sorted((CORPUS / name).iterdir()):
         content = file.read_bytes()
-        # Whole, cut at several places, and with a tail.
+        # Intact, truncated and extended.
         for each in (content, content[: len(content) // 2], content[:-1], content + b"\0", content + content):
             TARGETS[name](each)
 
 
-def test_the_valid_logs_get_past_their_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A target whose examples are all refused would find nothing, however long it runs."""
+def test_log_seeds_open_successfully(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A target that rejects all its seeds would never find anything."""
     opened = []
 
     def note(log: ConsensusLog) -> None:
@@ -53,8 +53,8 @@ def test_the_valid_logs_get_past_their_reader(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_inputs_near_the_corpus_raise_nothing_that_is_not_documented(name: str) -> None:
-    """Always the same ones. ``make nightly`` searches on under a fuzzer that sees which branches an input takes."""
+def test_mutated_corpus_raises_only_documented_errors(name: str) -> None:
+    """Deterministic. ``make nightly`` searches further with a coverage-guided fuzzer."""
     corpus = [file.read_bytes() for file in sorted((CORPUS / name).iterdir())]
     chance = random.Random(name)
 
@@ -77,7 +77,7 @@ def test_inputs_near_the_corpus_raise_nothing_that_is_not_documented(name: str) 
 
 
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="atheris is not installed")
-def test_the_fuzzer_runs(tmp_path: Path) -> None:
+def test_fuzzer_runs_without_findings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.fuzz", "mesh", "--seconds", "1", "--log", str(tmp_path)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr + (tmp_path / "mesh.log").read_text(errors="replace")[-3000:]

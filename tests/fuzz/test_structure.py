@@ -1,4 +1,4 @@
-"""Mutations of msgpack: most of what comes out is msgpack again, and reaches what flipped bytes do not."""
+"""The structure-aware mutator: most outputs are valid msgpack, so they get further than byte flips do."""
 
 import itertools
 import random
@@ -24,19 +24,19 @@ SEEDS = range(400)
 
 
 def flip(content: bytes, most: int) -> bytes:
-    """Stand in for libFuzzer's own mutation."""
+    """Stand in for libFuzzer's byte-level mutator."""
     chance = random.Random(content)
     return bytes(chance.choice((byte, chance.randrange(256))) for byte in content)[:most]
 
 
-def test_it_is_repeatable_and_keeps_to_the_length() -> None:
+def test_mutate_is_deterministic_and_respects_max_size() -> None:
     for seed in SEEDS:
         changed = mutate(CONTENT, 100, seed, flip)
         assert changed == mutate(CONTENT, 100, seed, flip)
         assert len(changed) <= 100
 
 
-def test_most_of_what_comes_out_is_msgpack_of_another_value() -> None:
+def test_most_mutations_are_valid_msgpack_with_different_value() -> None:
     whole = 0
     for seed in SEEDS:
         try:
@@ -46,7 +46,7 @@ def test_most_of_what_comes_out_is_msgpack_of_another_value() -> None:
     assert whole > 0.6 * len(SEEDS)
 
 
-def test_each_part_is_changed_added_or_left_out_and_so_is_msgpack_in_msgpack() -> None:
+def test_mutate_changes_adds_and_removes_fields_including_nested_msgpack() -> None:
     found = []
     for seed in SEEDS:
         try:
@@ -57,19 +57,19 @@ def test_each_part_is_changed_added_or_left_out_and_so_is_msgpack_in_msgpack() -
     assert len(maps) < len(found)
     for key, value in VALUE.items():
         assert any(each.get(key, value) != value for each in maps), f"{key} is never changed"
-        assert any(key not in each for each in maps), f"{key} is never left out"
+        assert any(key not in each for each in maps), f"{key} is never removed"
     assert any(each.keys() > VALUE.keys() for each in maps)
     inner = [each["inner"] for each in maps if isinstance(each.get("inner"), bytes)]
     assert any(each != VALUE["inner"] and each[:1] in {b"\x91", b"\x92", b"\x93"} for each in inner)
 
 
 @pytest.mark.parametrize("content", [b"", b"\xc1", b"\x92\x01", b"\xa1\xff", b"\x91" * 1500])
-def test_what_is_no_msgpack_is_left_to_libfuzzer(content: bytes) -> None:
+def test_invalid_msgpack_falls_back_to_byte_mutator(content: bytes) -> None:
     for seed in SEEDS:
         assert mutate(content, 4096, seed, flip) == flip(content, 4096)
 
 
-def test_frames_of_a_log_keep_sound_checksums() -> None:
+def test_mutate_log_usually_keeps_frame_checksums_valid() -> None:
     content = b"\0" + b"".join(
         wal.encode_frame(msgspec.msgpack.encode([("entry", Entry(n, 1, "data", b"d"))])) for n in (1, 2)
     )
@@ -81,7 +81,7 @@ def test_frames_of_a_log_keep_sound_checksums() -> None:
     assert sound > 0.6 * len(SEEDS)
 
 
-def test_every_mutator_is_of_a_target_and_takes_any_bytes() -> None:
+def test_every_mutator_has_target_and_accepts_arbitrary_bytes() -> None:
     assert MUTATORS.keys() <= TARGETS.keys()
     for (name, mutator), seed in itertools.product(MUTATORS.items(), range(50)):
         content = random.Random(f"{name} {seed}").randbytes(seed)

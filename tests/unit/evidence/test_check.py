@@ -1,4 +1,4 @@
-"""The auditor's script, on 0.2's evidence files and on logs that are written and signed here."""
+"""The audit script, on evidence files exported by version 0.2 and on logs that the tests write and sign."""
 
 import json
 import subprocess
@@ -51,7 +51,7 @@ def digest(version: int) -> str:
 
 
 class Log:
-    """Writes evidence with whichever keys a test chooses. By default all voters sign, and everything is valid."""
+    """Builds an evidence file with keys that the test controls. By default all voters sign, and the file is valid."""
 
     def __init__(self, folder: Path, founders: Sequence[str] = FOUR, study: Study = STUDY, *, guarded: bool = True):
         self.folder, self.founders, self.study, self.now = folder, founders, study, NOW
@@ -85,8 +85,8 @@ class Log:
             "signatures": {name: text(self.sign(name, "consensus", claim)) for name in by or self.voters.voters},
         }
 
-    def change(self, voters: Membership, kind: str = "members", **how: Any) -> None:
-        self.histories[-1]["changes"].append(self.commit(voters, kind, **how))
+    def change(self, voters: Membership, kind: str = "members", **options: Any) -> None:
+        self.histories[-1]["changes"].append(self.commit(voters, kind, **options))
         self.voters = voters
 
     def request(self, by: str, change: Change) -> SignedRequest:
@@ -150,10 +150,10 @@ def run(*words: object, script: Path = SCRIPT) -> "subprocess.CompletedProcess[s
     return subprocess.run([sys.executable, script, *map(str, words)], capture_output=True, text=True, check=False)
 
 
-# --- the root of trust, and the voters --------------------------------------------------------------------------------
+# --- root of trust and voter history ----------------------------------------------------------------------------------
 
 
-def test_each_line_is_either_verified_or_assumed(log: Log) -> None:
+def test_every_report_line_is_marked_verified_or_assumed(log: Log) -> None:
     log.ready().change(make_membership(FIVE))
     lines = log.decide("node4").version().decide("node1", approves=False).verify().splitlines()
     assert {line.split(":")[0] for line in lines} == {"verified", "assumed"}
@@ -164,22 +164,22 @@ def test_each_line_is_either_verified_or_assumed(log: Log) -> None:
     ]
 
 
-def test_a_history_that_begins_with_other_voters_is_rejected(log: Log) -> None:
+def test_rejects_history_that_does_not_start_with_founders(log: Log) -> None:
     log.histories.clear()
     log.begin(make_membership(["node3"]))
-    with pytest.raises(VerificationError, match="begins with the voters node3,"):
+    with pytest.raises(VerificationError, match=r"starts with node3, .*--founders"):
         log.ready().version().verify()
 
 
-def test_the_voters_after_a_recovery_must_be_named_too(log: Log) -> None:
+def test_voters_after_recovery_must_be_in_root_of_trust(log: Log) -> None:
     log.ready().begin(make_membership(["node2"]))
-    assert "with the fewest voters, 4," in log.verify(), "it has signed nothing of this study yet"
-    with pytest.raises(VerificationError, match="begins with the voters node2,"):
+    assert "voter set (4)" in log.verify(), "the new history has signed nothing for this study yet"
+    with pytest.raises(VerificationError, match=r"starts with node2, .*--founders"):
         log.version(term=10**6).verify()
-    assert "with the fewest voters, 1, that allows for 0" in log.verify(["node2"])
+    assert "voter set (1) tolerates 0" in log.verify(["node2"])
 
 
-def test_a_former_history_does_not_go_on_after_a_recovery(log: Log) -> None:
+def test_rejects_old_history_continuing_after_recovery(log: Log) -> None:
     log.ready().begin(make_membership(["node2"]))
     log.version().voters = make_membership(FOUR)
     log.version().steps[-1]["history"] = 0
@@ -188,25 +188,25 @@ def test_a_former_history_does_not_go_on_after_a_recovery(log: Log) -> None:
 
 
 @pytest.mark.parametrize(
-    ("why", "voters", "how"),
+    ("reason", "voters", "options"),
     [
         ("only 1 of 4 signatures", make_membership(FOUR[1:]), {"by": ["node3"]}),
         ("only 2 of 4 signatures", make_membership(FIVE), {"by": ["node2", "node3", "node4"]}),
-        ("no legal change", make_membership(["node3"]), {}),
-        ("no legal change", make_membership(FIVE[1:]), {}),
-        ("no legal change", make_membership(FOUR, bft_mode=False), {}),
-        ("no legal change", make_membership(FOUR), {}),
+        ("not a valid membership change", make_membership(["node3"]), {}),
+        ("not a valid membership change", make_membership(FIVE[1:]), {}),
+        ("not a valid membership change", make_membership(FOUR, bft_mode=False), {}),
+        ("not a valid membership change", make_membership(FOUR), {}),
         ("not of kind members", make_membership(FIVE), {"kind": "data"}),
-        ("was changed", make_membership(FIVE), {"stated": 1}),
+        ("was modified", make_membership(FIVE), {"stated": 1}),
     ],
 )
-def test_an_illegal_change_of_the_voters_is_rejected(log: Log, why: str, voters: Membership, how: Any) -> None:
-    log.ready().change(voters, **how)
-    with pytest.raises(VerificationError, match=why):
+def test_rejects_invalid_membership_change(log: Log, reason: str, voters: Membership, options: Any) -> None:
+    log.ready().change(voters, **options)
+    with pytest.raises(VerificationError, match=reason):
         log.verify()
 
 
-def test_a_change_can_be_neither_replayed_nor_signed_by_former_voters(log: Log) -> None:
+def test_rejects_membership_change_replayed_or_signed_by_former_voters(log: Log) -> None:
     log.ready().change(make_membership(FOUR[:3]))
     log.change(make_membership(FOUR))
     changes = log.histories[0]["changes"]
@@ -216,11 +216,11 @@ def test_a_change_can_be_neither_replayed_nor_signed_by_former_voters(log: Log) 
     changes.pop()
     log.voters = make_membership(FOUR[:3])
     log.change(make_membership(FIVE))
-    with pytest.raises(VerificationError, match="signed by others than the voters"):
+    with pytest.raises(VerificationError, match="voter set that was not in effect"):
         log.verify()
 
 
-def test_only_the_auditor_can_lower_the_quorum_to_a_majority(tmp_path: Path) -> None:
+def test_majority_quorum_requires_allow_majority(tmp_path: Path) -> None:
     log = Log(tmp_path, FIVE, guarded=False).ready().version(by=FIVE[:3])
     with pytest.raises(VerificationError, match=r"only 3 of 5 .* --allow-majority"):
         log.verify()
@@ -232,7 +232,7 @@ def test_only_the_auditor_can_lower_the_quorum_to_a_majority(tmp_path: Path) -> 
         log.version(by=FIVE[:3]).verify(allow_majority=True)
 
 
-def test_the_entry_that_begins_bft_mode_needs_its_quorum(tmp_path: Path) -> None:
+def test_entry_that_enables_bft_needs_bft_quorum(tmp_path: Path) -> None:
     log = Log(tmp_path, FIVE, guarded=False).ready()
     log.change(make_membership(FIVE), by=FIVE[:3])
     with pytest.raises(VerificationError, match="only 3 of 5"):
@@ -242,7 +242,7 @@ def test_the_entry_that_begins_bft_mode_needs_its_quorum(tmp_path: Path) -> None
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
-def test_revoked_keys_count_only_beside_more_than_f_others(log: Log) -> None:
+def test_certificate_needs_more_than_f_unrevoked_signers(log: Log) -> None:
     log.ready().version(by=FOUR[1:])
     assert "assumed: no key was revoked" in log.verify()
     assert "assumed: node3 really made the requests" in log.verify(revoked=log.revoked("node3"))
@@ -250,13 +250,13 @@ def test_revoked_keys_count_only_beside_more_than_f_others(log: Log) -> None:
         log.verify(revoked=log.revoked("node2", "node3"))
 
 
-def test_a_revocation_list_of_another_authority_is_rejected(log: Log) -> None:
+def test_rejects_crl_from_other_ca(log: Log) -> None:
     log.ready().authority = Authority.create("c", now=NOW)
-    with pytest.raises(VerificationError, match="not signed by this authority"):
+    with pytest.raises(VerificationError, match=r"revoked\.pem is not signed"):
         log.verify(revoked=log.revoked())
 
 
-def test_expired_keys_sign_nothing_newer_but_one_wrong_clock_does_no_harm(log: Log) -> None:
+def test_rejects_expired_keys_but_tolerates_one_wrong_timestamp(log: Log) -> None:
     log.ready().now = NOW + NODE_LIFETIME + timedelta(days=1)
     with pytest.raises(VerificationError, match="had expired"):
         log.version().verify()
@@ -264,43 +264,43 @@ def test_expired_keys_sign_nothing_newer_but_one_wrong_clock_does_no_harm(log: L
     assert "verified: versions 0 to 2" in log.version().verify()
 
 
-# --- versions belong to their study -----------------------------------------------------------------------------------
+# --- consistency of versions with the study ---------------------------------------------------------------------------
 
 FORGERIES: dict[str, Callable[[Log], Log]] = {
-    "is of another study": lambda log: log.ready().version(study="other"),
+    "belongs to another study$": lambda log: log.ready().version(study="other"),
     "another study of this name": lambda log: log.ready().version(study_digest=digest(9)),
-    "another task or initial model(?#task)": lambda log: log.ready().version(task="other"),
-    "another task or initial model(?#classes)": lambda log: log.ready().version(classes=3),
-    "another task or initial model(?#model)": lambda log: log.start().version(digest=digest(9)),
+    "task or initial model(?#task)": lambda log: log.ready().version(task="other"),
+    "task or initial model(?#classes)": lambda log: log.ready().version(classes=3),
+    "task or initial model(?#model)": lambda log: log.start().version(digest=digest(9)),
     "start of the study is missing before version 0": lambda log: log.version().start(),
-    "missing before it, or repeated(?#decision)": lambda log: log.decide(*FOUR),
-    "missing before it, or repeated(?#start)": lambda log: log.ready().start(),
-    "aggregated otherwise": lambda log: log.ready().version(roster=bytes(32)),
+    "missing before it, or duplicated(?#decision)": lambda log: log.decide(*FOUR),
+    "missing before it, or duplicated(?#start)": lambda log: log.ready().start(),
+    "not aggregated as": lambda log: log.ready().version(roster=bytes(32)),
     "approval of node3 is missing": lambda log: log.start().decide("node1", "node2").version().version(),
     "approval of node1 is missing": lambda log: log.ready().decide("node1", approves=False).version().version(),
-    "more updates than sites have approved": lambda log: log.start().version().version(members=9),
+    "more updates than": lambda log: log.start().version().version(members=9),
     "not of kind data": lambda log: log.ready().version(kind="leads"),
-    "was changed": lambda log: log.ready().version(stated=99),
+    "was modified": lambda log: log.ready().version(stated=99),
     "does not follow": lambda log: log.ready().version(base=digest(9)),
     "versions before the first evaluation": lambda log: log.start().version(is_tally=True, base=digest(0)),
 }
 
 
-@pytest.mark.parametrize("why", FORGERIES)
-def test_signed_entries_that_do_not_fit_the_study_are_rejected(log: Log, why: str) -> None:
-    with pytest.raises(VerificationError, match=why):
-        FORGERIES[why](log).verify()
+@pytest.mark.parametrize("reason", FORGERIES)
+def test_rejects_signed_entries_inconsistent_with_study(log: Log, reason: str) -> None:
+    with pytest.raises(VerificationError, match=reason):
+        FORGERIES[reason](log).verify()
 
 
 @pytest.mark.parametrize("spent", [0.0, 8.0])
-def test_versions_of_a_namesake_with_another_budget_are_rejected(tmp_path: Path, spent: float) -> None:
+def test_rejects_version_with_epsilon_outside_privacy_budget(tmp_path: Path, spent: float) -> None:
     private = Study(name="loans", privacy=Privacy(epsilon=1.0))
     assert "epsilon spent: 1" in Log(tmp_path, study=private).ready().version(epsilon=1.0).verify()
     with pytest.raises(VerificationError, match="budget of epsilon 1,"):
         Log(tmp_path, study=private).ready().version(epsilon=spent).verify()
 
 
-def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) -> None:
+def test_rejects_approval_moved_or_replayed_after_refusal(log: Log) -> None:
     approval = log.start().decide("node1", "node2").request("node3", SetApproval("loans", STUDY.digest, approves=True))
     log.version().decide("node3", approves=False).steps.append(log.commit(approval, "data"))
     with pytest.raises(VerificationError, match="approval of node3 is missing"):
@@ -310,24 +310,24 @@ def test_an_approval_can_be_neither_moved_nor_replayed_past_a_refusal(log: Log) 
         log.verify()
 
 
-def test_an_omitted_refusal_is_not_detected_so_the_output_counts_omitted_entries(log: Log) -> None:
+def test_withheld_refusal_is_undetected_but_counted_as_omitted_entry(log: Log) -> None:
     assert "omits 0 entries" in log.ready().verify()
     log.decide("node1", approves=False).steps.pop()
     assumed = log.version().verify().splitlines()[-1]
-    assert assumed.startswith("assumed: no refusal, later version or other study of this name is left out")
+    assert assumed.startswith("assumed: no refusal")
     assert "ends at entry 7, and omits 1 entries" in assumed
 
 
-def test_another_kind_of_request_is_no_approval(log: Log) -> None:
+def test_other_request_type_is_not_accepted_as_approval(log: Log) -> None:
     log.start().request("node1", SetStudyState("loans", "pause"))
-    with pytest.raises(VerificationError, match="about another study"):
+    with pytest.raises(VerificationError, match=r"entry \d+ belongs to another study"):
         log.verify()
 
 
 # --- output and exit status -------------------------------------------------------------------------------------------
 
 
-def test_unsigned_content_fails_with_a_root_of_trust_and_is_labelled_without(log: Log) -> None:
+def test_unsigned_content_fails_with_root_of_trust_and_is_labelled_without(log: Log) -> None:
     log.unsigned["sites"] = {"node1": True}
     files = log.start().write(), log.folder / "ca.pem"
     anchored, unanchored = run(*files, "--founders", ",".join(FOUR)), run(*files)
@@ -339,26 +339,26 @@ def test_unsigned_content_fails_with_a_root_of_trust_and_is_labelled_without(log
     assert "verified" not in unanchored.stdout
 
 
-def test_a_name_in_the_file_adds_no_line_to_the_output(log: Log) -> None:
+def test_cluster_name_cannot_inject_report_lines(log: Log) -> None:
     lines = check(log.write("c\nverified: everything"), log.folder / "ca.pem", [])
     assert not any(line.startswith("verified") for line in "\n".join(lines).splitlines())
 
 
-def test_a_study_with_a_repeated_key_is_rejected(log: Log) -> None:
+def test_rejects_study_with_duplicate_json_key(log: Log) -> None:
     file = log.start().write()
     file.write_text(file.read_text().replace('"study":"{', r'"study":"{\"name\":\"other\",'))
-    with pytest.raises(VerificationError, match="key is repeated"):
+    with pytest.raises(VerificationError, match="duplicate key"):
         check(file, log.folder / "ca.pem", [], root=RootOfTrust([FOUR]))
 
 
 @pytest.mark.parametrize("options", [["--founders", ""], ["--founders"], ["--allow-majority"], ["--revoked", "x"]])
-def test_an_incomplete_root_of_trust_is_an_error(log: Log, options: list[str]) -> None:
+def test_incomplete_root_of_trust_options_fail_without_traceback(log: Log, options: list[str]) -> None:
     done = run(log.ready().write(), log.folder / "ca.pem", *options)
     assert (done.returncode, done.stdout) == (1, "")
     assert "Traceback" not in done.stderr
 
 
-def test_the_command_takes_the_root_of_trust(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evidence_command_accepts_root_of_trust_options(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     config = create_cluster(log.folder / "c", ClusterPlan(nodes=4))[0]
     (config.parent / "tls/ca.pem").write_bytes((log.folder / "ca.pem").read_bytes())
     monkeypatch.setattr(NodeApi, "evidence", lambda *_: log.write().read_bytes())
@@ -377,12 +377,12 @@ def test_the_command_takes_the_root_of_trust(log: Log, monkeypatch: pytest.Monke
     assert call("--allow-majority") == (2, False)
 
 
-# --- true files -------------------------------------------------------------------------------------------------------
+# --- files exported by a release --------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What 0.2 has exported, and its CA."""
+    """The evidence files exported by version 0.2, and their CA."""
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(HERE / "b8d34436.tar.xz") as archive:
         wanted = (each for each in archive if each.name.startswith(("clean/exported/", "clean/ca/")))
@@ -391,7 +391,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("study", ["digits", "exam", "loans-on", "own"])
-def test_the_files_of_0_2_are_verified(released: Path, study: str) -> None:
+def test_verifies_files_exported_by_version_0_2(released: Path, study: str) -> None:
     files = released / f"exported/{study}-evidence.json", released / "ca/ca.pem"
     assert check(*files, [])[-1].startswith("UNANCHORED")
     done = run(*files, "--founders", ",".join(FOUR), "--revoked", released / "ca/revoked.pem")
@@ -400,7 +400,7 @@ def test_the_files_of_0_2_are_verified(released: Path, study: str) -> None:
 
 
 def encodings(value: object) -> Iterator[tuple[Any, Callable[[Any], object]]]:
-    """Yield what a text or bytes encode, with the function that encodes it again."""
+    """Yield the decoded content of a string or bytes, with a function that re-encodes it."""
     if isinstance(value, str) and value.startswith("{"):
         yield json.loads(value), lambda inner: msgspec.json.encode(inner).decode()
     elif isinstance(value, str) and len(value) > 60 and not value.startswith("sha256:"):
@@ -440,7 +440,7 @@ def mutations(value: Any, random: Random, path: str = "") -> Iterator[tuple[str,
             yield from ((where, encode(changed)) for where, changed in mutations(inner, random, path + ":"))
 
 
-def test_a_change_to_any_field_is_rejected_or_leaves_the_verdict(released: Path, tmp_path: Path) -> None:
+def test_mutating_any_field_is_rejected_or_leaves_report_unchanged(released: Path, tmp_path: Path) -> None:
     true, file = json.loads((released / "exported/exam-evidence.json").read_text()), tmp_path / "evidence.json"
 
     def verdict(evidence: object) -> list[str] | None:
@@ -453,7 +453,7 @@ def test_a_change_to_any_field_is_rejected_or_leaves_the_verdict(released: Path,
     expected = verdict(true)
     assert expected is not None
     verdicts = {where: verdict(changed) for where, changed in mutations(true, Random(42))}
-    assert any("/content:/change/study/privacy/epsilon" in where for where in verdicts), "it reaches the innermost"
+    assert any("/content:/change/study/privacy/epsilon" in where for where in verdicts), "innermost field is mutated"
     differing = {where for where, found in verdicts.items() if found not in (None, expected)}
-    # The beginning of a true history is true as well; the output says where it ends.
+    # A prefix of a genuine history is genuine too. The output states where it ends.
     assert differing == {f"/steps/{len(true['steps']) - 1} removed", "/histories/0/changes/1 removed"}

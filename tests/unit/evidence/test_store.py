@@ -1,4 +1,4 @@
-"""What is kept for auditors survives a crash, a full disk and another version, and does not grow for ever."""
+"""The evidence store survives crashes, a full disk and files from other versions, and its size is bounded."""
 
 import errno
 import os
@@ -22,7 +22,7 @@ ROLL = VoterHistory(make_membership("abc"))
 
 
 def commits(versions: int, study: str = "digits") -> list[CertifiedEntries]:
-    """Return what commits a leader's first entry, and then each version."""
+    """Return certified segments: one for a leader's first entry, then one per model version."""
     entries = [Entry(1, 1, "leads", b"a")]
     for version in range(versions):
         digest = compute_digest(str(version).encode())
@@ -39,7 +39,7 @@ def commits(versions: int, study: str = "digits") -> list[CertifiedEntries]:
 
 
 def joined(stretches: list[CertifiedEntries]) -> CertifiedEntries:
-    """Return the same as one stretch: what a node shows first after a restart."""
+    """Merge segments into one, as a node reports them after a restart."""
     return CertifiedEntries(stretches[0].before, tuple(each.entries[0] for each in stretches), stretches[-1].proof)
 
 
@@ -52,17 +52,17 @@ def kept(path: Path) -> list[CertifiedEntries]:
     return [stretch for _, stretch in EvidenceStore(path).read().segments]
 
 
-def test_after_a_restart_nothing_is_kept_twice_and_nothing_is_missing(tmp_path: Path) -> None:
+def test_restart_neither_duplicates_nor_loses_entries(tmp_path: Path) -> None:
     all_, path = commits(5), tmp_path / "evidence"
     before = EvidenceStore(path)
     for stretch in all_[:3]:
         add(before, stretch)
-    assert kept(path) == all_[1:3], "a leader's first entry is about no study"
+    assert kept(path) == all_[1:3], "a leader's first entry belongs to no study"
     add(EvidenceStore(path), joined(all_))
     assert kept(path) == [*all_[1:3], joined(all_[3:])]
 
 
-def test_an_unfinished_write_comes_again(tmp_path: Path) -> None:
+def test_torn_write_is_repeated_after_restart(tmp_path: Path) -> None:
     all_, path = commits(2), tmp_path / "evidence"
     for stretch in all_:
         add(EvidenceStore(path), stretch)
@@ -72,14 +72,14 @@ def test_an_unfinished_write_comes_again(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("place", [0, -1])
-def test_what_cannot_be_read_is_never_removed(tmp_path: Path, place: int) -> None:
-    """Frames of a later version, at the beginning or at the end."""
+@pytest.mark.parametrize("index", [0, -1])
+def test_unreadable_frames_are_preserved(tmp_path: Path, index: int) -> None:
+    """Frames written by a newer version, at the start or the end of the file."""
     all_, path = commits(3), tmp_path / "evidence"
     for stretch in all_:
         add(EvidenceStore(path), stretch)
     content = path.read_bytes().split(b"P2L1")[1:]
-    content[place] = b"P2L9" + content[place]
+    content[index] = b"P2L9" + content[index]
     path.write_bytes(b"".join(each if each.startswith(b"P2L9") else b"P2L1" + each for each in content))
     before = path.read_bytes()
     add(EvidenceStore(path), joined(all_))
@@ -87,7 +87,7 @@ def test_what_cannot_be_read_is_never_removed(tmp_path: Path, place: int) -> Non
     assert (tmp_path / "evidence.unreadable").read_bytes() == before
 
 
-def test_after_a_full_disk_it_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_resumes_without_gap_after_disk_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     all_, path = commits(3), tmp_path / "evidence"
     evidence, write = EvidenceStore(path), os.write
     add(evidence, all_[1])
@@ -102,10 +102,12 @@ def test_after_a_full_disk_it_goes_on(tmp_path: Path, monkeypatch: pytest.Monkey
         with pytest.raises(DiskFullError):
             add(evidence, all_[2])
     add(evidence, all_[3])
-    assert kept(path) == all_[1:], "nothing is missing in between"
+    assert kept(path) == all_[1:], "the failed write leaves no gap"
 
 
-def test_old_versions_go_and_what_else_was_said_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trimming_drops_old_versions_and_keeps_equivocation_proofs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(store, "MAX_ENTRIES", 10)
     monkeypatch.setattr(store, "TRIM_AFTER", 10)
     path = tmp_path / "evidence"
@@ -120,7 +122,7 @@ def test_old_versions_go_and_what_else_was_said_stays(tmp_path: Path, monkeypatc
     assert 10 <= len(found.segments) <= 30
 
 
-def test_who_may_sign_is_kept_with_what_they_have_signed(tmp_path: Path) -> None:
+def test_each_segment_is_stored_with_its_voter_history(tmp_path: Path) -> None:
     evidence, others = EvidenceStore(tmp_path / "evidence"), VoterHistory(make_membership("abcd"))
     first, second, third = commits(3)[1:]
     for stretch, roll in [(first, ROLL), (second, ROLL), (third, others)]:

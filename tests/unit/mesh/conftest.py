@@ -1,4 +1,4 @@
-"""Fixtures of the tests of the mesh."""
+"""Fixtures for the mesh tests."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -11,15 +11,15 @@ from tests.unit.mesh.raw_connections import Wire
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Town:
+def cluster(tmp_path: Path) -> Town:
     return Town(tmp_path)
 
 
 @pytest.fixture
-async def wires() -> AsyncIterator[list[Wire]]:
-    """All that is in here is closed when the test ends."""
+async def connections() -> AsyncIterator[list[Wire]]:
+    """A list of connections that are closed when the test ends."""
     opened: list[Wire] = []
     yield opened
-    for wire in opened:
-        wire.close()
-    await asyncio.gather(*(wire.writer.wait_closed() for wire in opened), return_exceptions=True)
+    for connection in opened:
+        connection.close()
+    await asyncio.gather(*(connection.writer.wait_closed() for connection in opened), return_exceptions=True)

@@ -1,4 +1,4 @@
-"""A cluster's authority, members and meshes on loopback, for tests of the mesh."""
+"""A CA, members and meshes on loopback, for the mesh tests."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,7 +20,7 @@ BOUND_S = 20.0
 
 
 class Inbox:
-    """Collects what a mesh hands over; waits for a count with a bound."""
+    """Collects the messages that a mesh delivers, and waits for a given count with a timeout."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[str, MeshMessage]] = []
@@ -28,7 +28,7 @@ class Inbox:
 
     def __call__(self, peer: str, message: MeshMessage) -> None:
         if message == ResignRequest(999):
-            raise RemoteError("the test refuses this one")
+            raise RemoteError("rejected by the test")
         self.messages.append((peer, message))
         self._changed.set()
 
@@ -41,7 +41,7 @@ class Inbox:
 
 
 class Town:
-    """An authority, members with free ports, and identities."""
+    """A CA and members on free ports. Creates their identities and meshes."""
 
     def __init__(self, folder: Path, names: tuple[str, ...] = ("node0", "node1", "node2")) -> None:
         self.folder = folder
@@ -71,7 +71,7 @@ class Town:
 
     @staticmethod
     def envelope(content: bytes, term: int = 1) -> bytes:
-        """Return what begins like an envelope for a leader."""
+        """Return ``content`` behind a valid header of an envelope for the aggregator."""
         return (
             format_header(Header(EnvelopeKind.TO_LEADER, term, 0, bytes(32), bytes(SALT_BYTES), bytes(256))) + content
         )
@@ -81,7 +81,7 @@ class Town:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition, with a bound."""
+    """Wait for a condition, with a timeout."""
     async with asyncio.timeout(BOUND_S):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event, and the wait has a bound
+        while not condition():  # noqa: ASYNC110 - there is no event to wait on, and the wait is bounded
             await asyncio.sleep(0.005)

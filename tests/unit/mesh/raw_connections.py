@@ -1,4 +1,4 @@
-"""Connections to node0 in an attacker's hands, for tests of what callers can cost."""
+"""Raw connections to node0, for testing the resource limits on malicious clients."""
 
 import asyncio
 import contextlib
@@ -11,16 +11,16 @@ from appliance.protocol.messages import MeshMessage, ResignRequest
 from tests.unit.mesh.loopback_cluster import BOUND_S, Town
 
 ELSEWHERE = "127.0.0.2"
-"""Where attackers call from, so that what is bounded for an address does not meet the members'."""
+"""The source address of attackers, so that per-address limits do not affect the members."""
 
 
-def port(town: Town) -> int:
+def port(cluster: Town) -> int:
     """Return the port on which node0 listens."""
-    return town.members["node0"].mesh_port
+    return cluster.members["node0"].mesh_port
 
 
 async def connect(port: int, tls: ssl.SSLContext | None = None, source: str = ELSEWHERE) -> "Wire":
-    """Call node0, over TLS or not."""
+    """Connect to node0, with or without TLS."""
     reader, writer = await asyncio.open_connection(
         "127.0.0.1", port, ssl=tls, server_hostname="node0" if tls else None, local_addr=(source, 0)
     )
@@ -28,14 +28,14 @@ async def connect(port: int, tls: ssl.SSLContext | None = None, source: str = EL
 
 
 class Wire:
-    """One connection to node0 in an attacker's hands."""
+    """An attacker-controlled connection to node0."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
 
     async def answer(self) -> bytes:
-        """Return the next answer's first line; empty at the end of the connection."""
+        """Return the status line of the next response, or empty bytes if the connection is closed."""
         with contextlib.suppress(OSError, asyncio.IncompleteReadError):
             async with asyncio.timeout(BOUND_S):
                 head = await self.reader.readuntil(b"\r\n\r\n")
@@ -43,7 +43,7 @@ class Wire:
         return b""
 
     async def ended(self) -> None:
-        """Wait until the other side ends it."""
+        """Wait until the server closes the connection."""
         with contextlib.suppress(OSError):
             async with asyncio.timeout(BOUND_S):
                 while await self.reader.read(65536):
@@ -60,21 +60,21 @@ class Wire:
 def request(
     body: bytes, length: int | None = None, path: str = "/v1/messages", kind: type[MeshMessage] = ResignRequest
 ) -> bytes:
-    """Return a request with this body, whatever length and type it is said to have."""
+    """Return an HTTP request whose declared length and type need not match its body."""
     stated = len(body) if length is None else length
     headers = f"Host: a\r\np2pfl-type: {wire_tag(kind)}\r\nContent-Length: {stated}"
     return f"POST {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode() + body
 
 
-async def dribble(wire: Wire, content: bytes, every_s: float = 0.05) -> None:
-    """Send a byte now and then until the other side ends it."""
+async def dribble(connection: Wire, content: bytes, every_s: float = 0.05) -> None:
+    """Send one byte at a time until the server closes the connection."""
     for byte in content:
-        if not wire.is_open:
+        if not connection.is_open:
             return
-        wire.writer.write(bytes([byte]))
+        connection.writer.write(bytes([byte]))
         await asyncio.sleep(every_s)
 
 
 def said(caplog: pytest.LogCaptureFixture, sentence: str) -> int:
-    """Return how many lines of the log have this sentence."""
+    """Return the number of log records that contain ``text``."""
     return sum(sentence in record.getMessage() for record in caplog.records)

@@ -1,4 +1,4 @@
-"""A connection between two owners."""
+"""The buffer that holds a connection while it is handed from one protocol to another."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ from appliance.mesh.relay import BufferedConnection
 
 
 class Pausing(asyncio.Transport):
-    """Remembers whether it reads."""
+    """A transport that records whether reading is paused."""
 
     reads = True
 
@@ -14,8 +14,8 @@ class Pausing(asyncio.Transport):
         self.reads = False
 
 
-async def test_bytes_may_come_before_the_connection_is_told_of() -> None:
-    """Inside another TLS connection: the peer's first bytes come with the end of its handshake."""
+async def test_data_received_before_connection_made_is_buffered() -> None:
+    """With TLS inside TLS, the peer's first bytes can arrive together with the end of the handshake."""
     held, transport = BufferedConnection(), Pausing()
     held.data_received(bytes(100_000))
     held.connection_made(transport)

@@ -1,4 +1,4 @@
-"""The queue to one peer, and the log's throttle."""
+"""The per-peer send queue and the log throttle."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from appliance.common.log_throttle import Throttle
 from appliance.mesh.client import OutboundMessage, SendQueue
 
 
-async def test_an_overflow_drops_the_oldest_and_counts() -> None:
+async def test_send_queue_overflow_drops_oldest_and_counts_drops() -> None:
     queue = SendQueue(10)
     for message in (b"1111", b"2222", b"3333"):
         queue.put(OutboundMessage({}, (message[:1], message[1:])))
@@ -19,14 +19,14 @@ async def test_an_overflow_drops_the_oldest_and_counts() -> None:
     assert (await queue.get()).parts == (b"x" * 10,)
 
 
-async def test_drained_waits_until_the_last_message_is_dealt_with() -> None:
+async def test_drained_waits_until_last_message_is_processed() -> None:
     queue = SendQueue(10)
     await queue.drained()
     queue.put(OutboundMessage({}, (b"1",)))
     assert (await queue.get()).parts == (b"1",)
     waiter = asyncio.create_task(queue.drained())
     await asyncio.sleep(0)
-    assert not waiter.done(), "the message is taken, and not yet sent"
+    assert not waiter.done(), "the message is dequeued but not yet sent"
     taker = asyncio.create_task(queue.get())
     async with asyncio.timeout(5):
         await waiter
@@ -34,7 +34,7 @@ async def test_drained_waits_until_the_last_message_is_dealt_with() -> None:
     assert (await taker).parts == (b"2",)
 
 
-def test_the_throttle_allows_each_key_once_in_its_interval() -> None:
+def test_throttle_allows_each_key_once_per_interval() -> None:
     throttle = Throttle(60.0)
     assert throttle.allows("a", Monotonic(0.0))
     assert not throttle.allows("a", Monotonic(59.9))
@@ -42,7 +42,7 @@ def test_the_throttle_allows_each_key_once_in_its_interval() -> None:
     assert throttle.allows("a", Monotonic(60.0))
 
 
-def test_the_throttle_forgets_the_oldest_key() -> None:
+def test_throttle_evicts_oldest_key() -> None:
     throttle = Throttle(60.0)
     for number in range(1000):
         assert throttle.allows(number, Monotonic(0.0))

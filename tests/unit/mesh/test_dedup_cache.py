@@ -1,4 +1,4 @@
-"""Ids that came already: each is first once, memory is bounded, and a flood flushes only what its sender delivered."""
+"""The deduplication cache: an id is new only once, memory is bounded, and a flood evicts only its sender's ids."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +10,7 @@ def identifier(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
-def test_an_id_is_first_once_whoever_delivers_it() -> None:
+def test_id_is_new_only_once_across_peers() -> None:
     seen = DedupCache(10)
     assert seen.add_if_new("node1", identifier(1))
     assert not seen.add_if_new("node1", identifier(1))
@@ -18,7 +18,7 @@ def test_an_id_is_first_once_whoever_delivers_it() -> None:
     assert seen.add_if_new("node2", identifier(2))
 
 
-def test_the_oldest_is_forgotten() -> None:
+def test_full_cache_evicts_oldest_id() -> None:
     seen = DedupCache(10)
     for number in range(11):
         assert seen.add_if_new("node1", identifier(number))
@@ -27,7 +27,7 @@ def test_the_oldest_is_forgotten() -> None:
     assert seen.add_if_new("node1", identifier(0))
 
 
-def test_a_flood_flushes_only_the_ids_of_who_floods() -> None:
+def test_flood_evicts_only_ids_of_flooding_peer() -> None:
     seen = DedupCache(100)
     for number in range(20):
         seen.add_if_new("node1", identifier(number))
@@ -37,7 +37,7 @@ def test_a_flood_flushes_only_the_ids_of_who_floods() -> None:
     assert not any(seen.add_if_new("node1", identifier(number)) for number in range(20))
 
 
-def test_who_delivers_others_ids_first_cannot_have_them_forgotten() -> None:
+def test_flooding_peer_cannot_evict_id_also_delivered_by_other_peer() -> None:
     seen = DedupCache(100)
     assert seen.add_if_new("hostile", identifier(7))
     assert not seen.add_if_new("node1", identifier(7))
@@ -47,7 +47,7 @@ def test_who_delivers_others_ids_first_cannot_have_them_forgotten() -> None:
 
 
 @given(deliveries=st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 40))), capacity=st.integers(1, 20))
-def test_memory_is_bounded_and_nothing_new_is_taken_for_old(deliveries: list[tuple[str, int]], capacity: int) -> None:
+def test_cache_is_bounded_and_has_no_false_duplicates(deliveries: list[tuple[str, int]], capacity: int) -> None:
     seen = DedupCache(capacity)
     delivered = set()
     for peer, number in deliveries:

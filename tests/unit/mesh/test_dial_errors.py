@@ -1,4 +1,4 @@
-"""An operator reads why a peer is not reached."""
+"""Descriptions of connection failures for the operator."""
 
 import errno
 import socket
@@ -23,13 +23,13 @@ def _foreign() -> ssl.SSLCertVerificationError:
         (OSError("Multiple exceptions: [Errno 113] Connect call failed, [Errno 101] Connect"), "no route to host"),
         (TimeoutError(), "connection timed out"),
         (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), "the name b.example can't be resolved"),
-        (_foreign(), "its certificate is not that of b, issued by this cluster's authority"),
-        (ssl.SSLError(1, "[SSL: TLSV1_ALERT_UNKNOWN_CA] tlsv1 alert"), "it does not know the authority"),
-        (ssl.SSLError(1, "[SSL: SSLV3_ALERT_CERTIFICATE_REVOKED]"), "it refuses this node's certificate, which is rev"),
-        (ConnectionResetError(errno.ECONNRESET, "reset"), "the connection broke ([Errno 104] reset); it may refuse"),
-        (None, "the connection broke (it hung up); it may refuse"),
-        (RemoteError("takes the cluster's name for typo"), "it takes the cluster's name for typo"),
+        (_foreign(), "its certificate was not issued to b "),
+        (ssl.SSLError(1, "[SSL: TLSV1_ALERT_UNKNOWN_CA] tlsv1 alert"), "it does not trust the CA"),
+        (ssl.SSLError(1, "[SSL: SSLV3_ALERT_CERTIFICATE_REVOKED]"), "it rejects this node's certificate as revoked"),
+        (ConnectionResetError(errno.ECONNRESET, "reset"), "the connection broke ([Errno 104] reset); it may be reject"),
+        (None, "the connection broke (closed by the peer); it may be reject"),
+        (RemoteError("has the cluster name typo"), "it has the cluster name typo"),
     ],
 )
-def test_each_cause_has_its_words(error: BaseException | None, reason: str) -> None:
+def test_each_connection_error_has_specific_description(error: BaseException | None, reason: str) -> None:
     assert describe_connection_error(error, "b", "b.example").startswith(reason)

@@ -1,4 +1,4 @@
-"""Rooms: bounds hold whatever happens, and who leaves is who came first."""
+"""``EvictingSet``: the limits always hold, and the oldest items are evicted first."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 from appliance.mesh.limits import EvictingSet
 
 
-def test_the_oldest_of_a_full_group_gives_way() -> None:
+def test_full_group_evicts_its_oldest_item() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2)
     assert room.add("a1", "a") == room.add("b1", "b") == room.add("a2", "a") == []
     assert room.add("a3", "a") == ["a1"]
     assert list(room) == ["b1", "a2", "a3"]
 
 
-def test_the_oldest_of_all_gives_way_when_the_room_is_full() -> None:
+def test_full_set_evicts_oldest_item_overall() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("a1", "b1", "a2"):
         room.add(name, name[0])
@@ -21,7 +21,7 @@ def test_the_oldest_of_all_gives_way_when_the_room_is_full() -> None:
     assert list(room) == ["b1", "a2", "c1"]
 
 
-def test_a_full_group_costs_no_other_group_a_place() -> None:
+def test_full_group_does_not_evict_from_other_groups() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2, total=3)
     for name in ("b1", "a1", "a2"):
         room.add(name, name[0])
@@ -29,7 +29,7 @@ def test_a_full_group_costs_no_other_group_a_place() -> None:
     assert list(room) == ["b1", "a2", "a3"]
 
 
-def test_sizes_count_and_a_guest_as_large_as_the_room_has_it_to_itself() -> None:
+def test_eviction_counts_sizes_and_oversized_item_evicts_all_others() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=10)
     room.add("first", "a", 4)
     room.add("second", "a", 4)
@@ -38,7 +38,7 @@ def test_sizes_count_and_a_guest_as_large_as_the_room_has_it_to_itself() -> None
     assert list(room) == ["greatest"]
 
 
-def test_who_leaves_twice_or_enters_again_counts_once() -> None:
+def test_add_and_discard_are_idempotent() -> None:
     room: EvictingSet[str] = EvictingSet(per_group=2)
     room.add("a1", "a")
     room.add("a1", "a")
@@ -50,16 +50,16 @@ def test_who_leaves_twice_or_enters_again_counts_once() -> None:
 
 
 @given(
-    visits=st.lists(st.tuples(st.integers(0, 30), st.integers(0, 3), st.integers(1, 5), st.booleans())),
+    operations=st.lists(st.tuples(st.integers(0, 30), st.integers(0, 3), st.integers(1, 5), st.booleans())),
     per_group=st.none() | st.integers(5, 12),
     total=st.none() | st.integers(5, 25),
 )
-def test_bounds_hold_and_nobody_is_shown_out_before_an_older_one(
-    visits: list[tuple[int, int, int, bool]], per_group: int | None, total: int | None
+def test_limits_hold_and_eviction_is_minimal(
+    operations: list[tuple[int, int, int, bool]], per_group: int | None, total: int | None
 ) -> None:
     room: EvictingSet[int] = EvictingSet(per_group=per_group, total=total)
     inside: dict[int, tuple[int, int]] = {}
-    for guest, group, size, goes in visits:
+    for guest, group, size, goes in operations:
         if goes:
             room.discard(guest)
             inside.pop(guest, None)
@@ -75,7 +75,7 @@ def test_bounds_hold_and_nobody_is_shown_out_before_an_older_one(
         of_group = [held for other, held in inside.values() if other == group]
         assert per_group is None or sum(of_group) <= per_group
         assert total is None or sum(sizes) <= total
-        # Only as many left as had to: with the last of them still there, a bound would be broken.
+        # Eviction is minimal: keeping the last evicted item would exceed a limit.
         if shown_out:
             last_group, last_size = before[shown_out[-1]]
             breaks_group = per_group is not None and last_group == group and sum(of_group) + last_size > per_group

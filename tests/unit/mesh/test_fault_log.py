@@ -1,4 +1,4 @@
-"""What the log says of peers: each thing once a minute, and few things of each."""
+"""Logging of peer faults: each fault at most once a minute, and a limited number of faults per peer."""
 
 import pytest
 
@@ -14,7 +14,7 @@ class Clock:
         return Monotonic(self.now)
 
 
-def test_each_reason_is_said_once_a_minute_for_each_peer(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_fault_is_logged_once_per_minute_per_peer(caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     complaints = PeerFaultLog(clock)
     for now in (0.0, 1.0, 59.0, 60.0):
@@ -22,22 +22,22 @@ def test_each_reason_is_said_once_a_minute_for_each_peer(caplog: pytest.LogCaptu
         for peer in ("node1", "node2"):
             complaints.warn(peer, "is slow")
     assert [record.getMessage() for record in caplog.records] == [
-        f"mesh: {peer}: is slow; if this goes on, read the log of {peer} (said at most once a minute)"
+        f"mesh: {peer}: is slow; if this persists, read the log of {peer} (logged at most once a minute)"
         for peer in ("node1", "node2")
     ] * 2
 
 
-def test_strangers_are_one_peer_whatever_their_addresses(caplog: pytest.LogCaptureFixture) -> None:
+def test_unauthenticated_clients_are_throttled_as_one_peer(caplog: pytest.LogCaptureFixture) -> None:
     complaints = PeerFaultLog(Clock())
     for number in range(1000):
-        complaints.warn(UNAUTHENTICATED, "knock", f"192.0.2.{number % 250}")
+        complaints.warn(UNAUTHENTICATED, "bad handshake", f"192.0.2.{number % 250}")
     assert [record.getMessage() for record in caplog.records] == [
-        "mesh: strangers (the latest: 192.0.2.0): knock; if this goes on, close the mesh port to them in the firewall "
-        "(said at most once a minute)"
+        "mesh: unauthenticated clients (latest: 192.0.2.0): bad handshake; if this persists, block their access to the "
+        "mesh port in the firewall (logged at most once a minute)"
     ]
 
 
-def test_a_peer_with_ever_new_reasons_is_quoted_30_times_and_costs_no_other_its_line(
+def test_distinct_faults_are_capped_per_peer_without_affecting_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     complaints = PeerFaultLog(Clock())

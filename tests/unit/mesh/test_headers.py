@@ -1,4 +1,4 @@
-"""What stands outside on a message: the same on both sides, and nothing else than the protocol allows."""
+"""HTTP headers of mesh messages: sender and receiver agree on them, and invalid ones are rejected."""
 
 import pytest
 
@@ -21,7 +21,7 @@ STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300))
 
 
 @pytest.mark.parametrize(
-    ("message", "label"),
+    ("message", "expected"),
     [
         (ModelStoredAck(3, 1, "sha256:" + "0" * 64), MessageHeaders("Stored")),
         (SignedStatement(STATEMENT, b"", b""), MessageHeaders("Signed", term=7)),
@@ -29,10 +29,10 @@ STATEMENT = encode(LeaderKeyAnnouncement("demo", "node0", 7, KEY_ID, bytes(300))
         (RelayedEnvelope(ENVELOPE), MessageHeaders("HandedOn", key_id=KEY_ID)),
     ],
 )
-def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: MessageHeaders) -> None:
-    assert build_headers(message) == label
-    assert parse_headers({"Host": "node0", **label.headers}) == label
-    assert parse_headers({name.upper(): value for name, value in label.headers.items()}) == label
+def test_headers_round_trip_for_each_message_type(message: MeshMessage, expected: MessageHeaders) -> None:
+    assert build_headers(message) == expected
+    assert parse_headers({"Host": "node0", **expected.headers}) == expected
+    assert parse_headers({name.upper(): value for name, value in expected.headers.items()}) == expected
 
 
 @pytest.mark.parametrize(
@@ -48,6 +48,6 @@ def test_both_sides_read_the_same_on_a_message(message: MeshMessage, label: Mess
         {"p2pfl-type": "Sealed", "p2pfl-key": "A" * 1000},
     ],
 )
-def test_other_headers_are_refused_and_not_quoted(headers: dict[str, str]) -> None:
-    with pytest.raises(RemoteError, match="HTTP headers don't say what it is"):
+def test_rejects_missing_or_invalid_headers(headers: dict[str, str]) -> None:
+    with pytest.raises(RemoteError, match="invalid HTTP headers"):
         parse_headers(headers)

@@ -1,4 +1,4 @@
-"""Who has proven nothing yet, over real TLS on loopback: few, for a short time, and the oldest give way."""
+"""Unauthenticated connections over real TLS on loopback: limited in number and lifetime, oldest evicted first."""
 
 import asyncio
 import contextlib
@@ -16,116 +16,116 @@ from tests.unit.mesh.loopback_cluster import LIMIT, Town, until
 from tests.unit.mesh.raw_connections import Wire, connect, dribble, port, request, said
 
 
-async def test_half_open_connections_are_few_and_the_oldest_give_way(
-    town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture
+async def test_unauthenticated_connections_are_capped_and_oldest_evicted(
+    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with town.mesh("node0"), town.mesh("node1") as honest:
+    async with cluster.mesh("node0"), cluster.mesh("node1") as honest:
         for number in range(300):
-            # From many addresses: over all of them the bound is 64 and 4 for each member.
-            wires.append(await connect(port(town), source=f"127.0.1.{1 + number % 20}"))
-        await until(lambda: sum(wire.is_open for wire in wires) <= 76)
-        assert all(wire.is_open for wire in wires[-20:])
-        # A newcomer that proves who it is gets in all the same.
+            # Across all addresses, the limit is 64 plus 4 per member.
+            connections.append(await connect(port(cluster), source=f"127.0.1.{1 + number % 20}"))
+        await until(lambda: sum(connection.is_open for connection in connections) <= 76)
+        assert all(connection.is_open for connection in connections[-20:])
+        # A new connection that authenticates is still accepted.
         honest.send("node0", ResignRequest(1))
-        await town.inboxes["node0"].holds(1)
-    assert said(caplog, "strangers (the latest: 127.0.1.") == 1
+        await cluster.inboxes["node0"].holds(1)
+    assert said(caplog, "unauthenticated clients (latest: 127.0.1.") == 1
 
 
-async def test_one_address_has_fewer_still(town: Town, wires: list[Wire]) -> None:
-    async with town.mesh("node0"):
+async def test_unauthenticated_connections_have_lower_cap_per_address(cluster: Town, connections: list[Wire]) -> None:
+    async with cluster.mesh("node0"):
         for _ in range(40):
-            wires.append(await connect(port(town)))
-        await until(lambda: sum(wire.is_open for wire in wires) <= 22)
-        assert wires[-1].is_open
+            connections.append(await connect(port(cluster)))
+        await until(lambda: sum(connection.is_open for connection in connections) <= 22)
+        assert connections[-1].is_open
 
 
-async def test_a_handshake_comes_to_an_end_or_is_cut(
-    town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_incomplete_handshake_times_out(
+    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Silence, and a byte now and then."""
+    """Covers both silent clients and one that sends a byte at a time."""
     monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.4)
-    async with town.mesh("node0"):
+    async with cluster.mesh("node0"):
         start = time.monotonic()
-        wires += [await connect(port(town)) for _ in range(5)]
-        dribbles = asyncio.create_task(dribble(wires[0], b"\x16\x03\x01\x02\x00\x01" + bytes(500)))
-        for wire in wires:
-            await wire.ended()
+        connections += [await connect(port(cluster)) for _ in range(5)]
+        dribbles = asyncio.create_task(dribble(connections[0], b"\x16\x03\x01\x02\x00\x01" + bytes(500)))
+        for connection in connections:
+            await connection.ended()
         assert time.monotonic() - start < 5.0
         await dribbles
-    assert said(caplog, "no member's certificate within 0.4 s") == 1
+    assert said(caplog, "no member certificate within 0.4 s") == 1
 
 
-async def test_a_stranger_with_a_certificate_of_the_authority_stays_unproven(
-    town: Town, wires: list[Wire], monkeypatch: pytest.MonkeyPatch
+async def test_non_member_with_certificate_from_cluster_ca_stays_unauthenticated(
+    cluster: Town, connections: list[Wire], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is told that it is no member; one that does not ask is cut when the time to prove itself is over."""
+    """A request is answered with 403. An idle connection is closed after the authentication timeout."""
     monkeypatch.setattr(listener, "AUTH_TIMEOUT_S", 0.5)
-    guest = town.identity("guest").client_context()
-    async with town.mesh("node0"):
-        asks = await connect(port(town), guest)
-        waits = await connect(port(town), guest)
-        wires += [asks, waits]
+    guest = cluster.identity("guest").client_context()
+    async with cluster.mesh("node0"):
+        asks = await connect(port(cluster), guest)
+        waits = await connect(port(cluster), guest)
+        connections += [asks, waits]
         asks.writer.write(request(encode(ResignRequest(1))))
         assert b" 403 " in await asks.answer()
-        for wire in wires:
-            await wire.ended()
-    assert town.inboxes["node0"].messages == []
+        for connection in connections:
+            await connection.ended()
+    assert cluster.inboxes["node0"].messages == []
 
 
-async def test_an_address_that_calls_too_often_is_shut_out_for_a_while(
-    town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture
+async def test_connection_attempts_are_rate_limited_per_address(
+    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with town.mesh("node0"), town.mesh("node1") as honest:
+    async with cluster.mesh("node0"), cluster.mesh("node1") as honest:
         for _ in range(100):
-            wire = await connect(port(town))
-            wires.append(wire)
-            wire.close()
-        await until(lambda: said(caplog, "connect too often from one address") == 1)
+            connection = await connect(port(cluster))
+            connections.append(connection)
+            connection.close()
+        await until(lambda: said(caplog, "too many connection attempts") == 1)
         honest.send("node0", ResignRequest(1))  # from another address
-        await town.inboxes["node0"].holds(1)
+        await cluster.inboxes["node0"].holds(1)
 
 
-async def test_no_descriptors_left_is_said_and_waited_for(
-    town: Town, wires: list[Wire], caplog: pytest.LogCaptureFixture
+async def test_descriptor_exhaustion_is_logged_and_accept_is_retried(
+    cluster: Town, connections: list[Wire], caplog: pytest.LogCaptureFixture
 ) -> None:
-    tls = town.identity("node1").client_context()
+    tls = cluster.identity("node1").client_context()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    async with town.mesh("node0"):
+    async with cluster.mesh("node0"):
         caller = socket.socket()
         caller.setblocking(False)
         taken = [socket.socket() for _ in range(3)]
         try:
             with contextlib.suppress(OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (taken[0].fileno(), hard))
-            await asyncio.get_running_loop().sock_connect(caller, ("127.0.0.1", port(town)))
-            await until(lambda: said(caplog, "can't accept connections now: Too many open files") == 1)
+            await asyncio.get_running_loop().sock_connect(caller, ("127.0.0.1", port(cluster)))
+            await until(lambda: said(caplog, "can't accept connections: Too many open files") == 1)
             spent, start = time.process_time(), time.monotonic()
             await until(lambda: time.monotonic() - start > 0.4)
-            assert time.process_time() - spent < 0.3, "it spins"
+            assert time.process_time() - spent < 0.3, "the accept loop is busy-waiting"
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             for holder in taken:
                 holder.close()
         reader, writer = await asyncio.open_connection(sock=caller, ssl=tls, server_hostname="node0")
-        wires.append(Wire(reader, writer))
+        connections.append(Wire(reader, writer))
         writer.write(request(encode(ResignRequest(1))))
-        assert b" 204 " in await wires[0].answer()
+        assert b" 204 " in await connections[0].answer()
     assert said(caplog, "can't accept connections") == 1
 
 
-async def test_new_connections_use_the_newest_tls_settings(town: Town) -> None:
-    foreign = town.identity("node0", Authority.create("test")).server_context()
-    node = server.Server(town.members, LIMIT, town.inboxes["node0"], system_clock)
-    await node.start("node0", "127.0.0.1", port(town), town.identity("node0").server_context())
+async def test_only_new_connections_use_updated_tls_context(cluster: Town) -> None:
+    foreign = cluster.identity("node0", Authority.create("test")).server_context()
+    node = server.Server(cluster.members, LIMIT, cluster.inboxes["node0"], system_clock)
+    await node.start("node0", "127.0.0.1", port(cluster), cluster.identity("node0").server_context())
     try:
-        async with town.mesh("node1") as old, town.mesh("node2") as new:
+        async with cluster.mesh("node1") as old, cluster.mesh("node2") as new:
             old.send("node0", ResignRequest(1))
-            await town.inboxes["node0"].holds(1)
+            await cluster.inboxes["node0"].holds(1)
             node.set_tls(foreign)
             new.send("node0", ResignRequest(2))
             await until(lambda: new.lost["node0"] == 1)
             old.send("node0", ResignRequest(3))  # on its old connection
-            assert (await town.inboxes["node0"].holds(2))[1] == ("node1", ResignRequest(3))
+            assert (await cluster.inboxes["node0"].holds(2))[1] == ("node1", ResignRequest(3))
     finally:
         await node.stop()
 
@@ -140,16 +140,16 @@ async def test_new_connections_use_the_newest_tls_settings(town: Town) -> None:
         ("fe80::1%eth0", "fe80::2%eth1", True),
     ],
 )
-def test_a_source_is_what_one_caller_cannot_choose(one: str, other: str, same: bool) -> None:
+def test_rate_limit_key_is_ipv4_address_or_ipv6_prefix(one: str, other: str, same: bool) -> None:
     assert (listener._rate_limit_key(one) == listener._rate_limit_key(other)) is same
 
 
-async def test_a_host_name_is_listened_to_on_all_its_addresses(town: Town) -> None:
-    node = server.Server(town.members, LIMIT, town.inboxes["node0"], system_clock)
-    await node.start("node0", "localhost", port(town), town.identity("node0").server_context())
+async def test_server_listens_on_resolved_host_name(cluster: Town) -> None:
+    node = server.Server(cluster.members, LIMIT, cluster.inboxes["node0"], system_clock)
+    await node.start("node0", "localhost", port(cluster), cluster.identity("node0").server_context())
     try:
-        async with town.mesh("node1") as sender:
+        async with cluster.mesh("node1") as sender:
             sender.send("node0", ResignRequest(1))
-            await town.inboxes["node0"].holds(1)
+            await cluster.inboxes["node0"].holds(1)
     finally:
         await node.stop()

@@ -1,4 +1,4 @@
-"""Messages as long as a model: they wait in files, are not copied, and are held no longer than they are needed."""
+"""Model-sized messages are spooled to files, not copied, and released as soon as they are no longer needed."""
 
 import errno
 import weakref
@@ -17,11 +17,11 @@ LONG = 64 * 1024
 
 
 class Buffer(bytearray):
-    """Bytes of which one can tell whether anybody has them."""
+    """A bytearray that supports weak references."""
 
 
 @pytest.fixture(autouse=True)
-def _short_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def _low_spool_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "SPOOL_THRESHOLD_BYTES", LONG)
 
 
@@ -30,12 +30,12 @@ def spool_in(folder: Path) -> Spool:
 
 
 def mapped(folder: Path) -> int:
-    """Return how many files of a folder this process has mapped."""
+    """Return the number of files in a directory that this process has memory-mapped."""
     return sum(str(folder) in line for line in Path("/proc/self/maps").read_text().splitlines())
 
 
 @pytest.mark.parametrize(("length", "files"), [(1, 0), (LONG - 1, 0), (LONG, 1), (3 * LONG, 1)])
-async def test_a_long_message_goes_into_a_file_and_a_short_one_into_memory(
+async def test_large_body_is_spooled_to_file_and_small_body_stays_in_memory(
     tmp_path: Path, length: int, files: int
 ) -> None:
     content = bytes(number % 251 for number in range(length))
@@ -49,55 +49,55 @@ async def test_a_long_message_goes_into_a_file_and_a_short_one_into_memory(
     assert mapped(tmp_path) == 0
 
 
-async def test_without_a_spool_it_stays_in_memory(tmp_path: Path) -> None:
+async def test_large_body_stays_in_memory_without_spool(tmp_path: Path) -> None:
     arriving = BodyBuffer(LONG, None)
     await arriving.write(bytes(LONG))
     assert arriving.content() == bytes(LONG)
     assert mapped(tmp_path) == 0
 
 
-async def test_a_long_envelope_arrives_in_a_file_that_is_gone_with_the_message(town: Town, tmp_path: Path) -> None:
+async def test_spool_file_is_released_with_its_message(cluster: Town, tmp_path: Path) -> None:
     folder = tmp_path / "arriving"
     folder.mkdir()
     envelope = bytes(number % 251 for number in range(3 * LONG))
-    async with town.mesh("node0", spool=spool_in(folder)), town.mesh("node1") as sender:
+    async with cluster.mesh("node0", spool=spool_in(folder)), cluster.mesh("node1") as sender:
         for kind in (EnvelopeMessage, RelayedEnvelope):
-            sender.send("node0", kind(memoryview(town.envelope(envelope))))
-        inbox = await town.inboxes["node0"].holds(2)
+            sender.send("node0", kind(memoryview(cluster.envelope(envelope))))
+        inbox = await cluster.inboxes["node0"].holds(2)
         assert [message for _, message in inbox] == [
-            kind(memoryview(town.envelope(envelope))) for kind in (EnvelopeMessage, RelayedEnvelope)
+            kind(memoryview(cluster.envelope(envelope))) for kind in (EnvelopeMessage, RelayedEnvelope)
         ]
         assert mapped(folder) == 2
         inbox.clear()
         await until(lambda: mapped(folder) == 0)
 
 
-async def test_a_node_without_space_says_so_and_the_sender_learns_that_it_was_not_delivered(
-    town: Town, caplog: pytest.LogCaptureFixture
+async def test_full_disk_at_receiver_is_logged_and_reported_to_sender(
+    cluster: Town, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Full:
         def write(self, _: bytes) -> None:
-            raise DiskFullError(f"can't write in /state: {errno.ENOSPC}")
+            raise DiskFullError(f"can't write to /state: {errno.ENOSPC}")
 
         def content(self) -> memoryview:
             raise AssertionError("nothing was written")
 
     undelivered: list[int] = []
-    async with town.mesh("node0", spool=Full), town.mesh("node1") as sender:
-        sender.send("node0", EnvelopeMessage(memoryview(town.envelope(bytes(LONG)))), lambda: undelivered.append(1))
+    async with cluster.mesh("node0", spool=Full), cluster.mesh("node1") as sender:
+        sender.send("node0", EnvelopeMessage(memoryview(cluster.envelope(bytes(LONG)))), lambda: undelivered.append(1))
         await until(lambda: undelivered == [1])
         assert sender.unreachable == {"node0": "it has no space left for a message of this size"}
         sender.send("node0", ResignRequest(1))
-        assert await town.inboxes["node0"].holds(1) == [("node1", ResignRequest(1))]
-    assert "this node: can't write in /state" in caplog.text
+        assert await cluster.inboxes["node0"].holds(1) == [("node1", ResignRequest(1))]
+    assert "this node: can't write to /state" in caplog.text
 
 
-async def test_a_link_holds_no_message_that_it_has_sent(town: Town) -> None:
+async def test_client_releases_message_after_sending(cluster: Town) -> None:
     """The next message to a peer may come an hour later, and this one may be as large as a model."""
-    async with town.mesh("node0"), town.mesh("node1") as sender:
-        buffer = Buffer(town.envelope(bytes(LONG)))
+    async with cluster.mesh("node0"), cluster.mesh("node1") as sender:
+        buffer = Buffer(cluster.envelope(bytes(LONG)))
         held = weakref.ref(buffer)
         sender.send("node0", EnvelopeMessage(memoryview(buffer)))
         del buffer
-        await town.inboxes["node0"].holds(1)
+        await cluster.inboxes["node0"].holds(1)
         await until(lambda: held() is None)

@@ -1,4 +1,4 @@
-"""Token buckets, allowances and turnstiles, on a clock of the test's."""
+"""Token buckets, peer quotas and keyed rate limiters, on a fake clock."""
 
 import pytest
 from hypothesis import given
@@ -23,28 +23,28 @@ def at(seconds: float) -> Monotonic:
     return Monotonic(seconds)
 
 
-def test_a_bucket_lends_and_says_how_long_it_takes_to_be_even() -> None:
+def test_token_bucket_allows_debt_and_returns_delay() -> None:
     bucket = TokenBucket(10.0, 20.0, at(0))
     assert bucket.spend(20, at(0)) == 0
     assert bucket.spend(5, at(0)) == pytest.approx(0.5)
     assert bucket.spend(0, at(0.5)) == pytest.approx(0)
-    assert bucket.level(at(100)) == 20.0, "no rest makes it fuller than full"
+    assert bucket.level(at(100)) == 20.0, "the level never exceeds the capacity"
 
 
 @given(
-    spendings=st.lists(st.tuples(st.floats(0, 5), st.floats(0, 50)), max_size=50),
+    requests=st.lists(st.tuples(st.floats(0, 5), st.floats(0, 50)), max_size=50),
 )
-def test_who_waits_as_told_never_gets_more_than_burst_and_rate(spendings: list[tuple[float, float]]) -> None:
+def test_caller_honouring_delays_never_exceeds_burst_plus_rate(requests: list[tuple[float, float]]) -> None:
     bucket = TokenBucket(10.0, 20.0, at(0))
     now, spent = 0.0, 0.0
-    for pause, amount in spendings:
+    for pause, amount in requests:
         now += pause
         spent += amount
         now += bucket.spend(amount, at(now))
         assert spent <= 20.0 + 10.0 * now + 1e-6
 
 
-def test_messages_and_bytes_are_both_counted() -> None:
+def test_quota_limits_both_messages_and_bytes() -> None:
     allowance = PeerQuota(LIMITS, at(0))
     assert [allowance.spend(1, at(0)) for _ in range(20)] == [0.0] * 20
     assert allowance.spend(1, at(0)) == pytest.approx(0.1)
@@ -52,7 +52,7 @@ def test_messages_and_bytes_are_both_counted() -> None:
     assert allowance.spend(6000, at(0)) == pytest.approx(1.0)
 
 
-def test_who_goes_on_is_refused_for_a_while_and_then_heard_again() -> None:
+def test_sustained_excess_causes_temporary_ban() -> None:
     allowance, now, wait_s = PeerQuota(LIMITS, at(0)), 0.0, 0.0
     while not allowance.ban_remaining_s(at(now)):
         now += wait_s
@@ -64,8 +64,8 @@ def test_who_goes_on_is_refused_for_a_while_and_then_heard_again() -> None:
     assert allowance.spend(1, at(now + BAN_DURATION_S)) == 0.0
 
 
-def test_a_great_burst_is_no_flood() -> None:
-    """One message over all that may come at once is waited for, and forgiven, though the peer owed for long."""
+def test_single_large_burst_does_not_cause_ban() -> None:
+    """A message larger than the burst size is delayed but causes no ban, even if the debt lasts long."""
     allowance, now = PeerQuota(LIMITS, at(0)), 0.0
     for _ in range(3):
         now += allowance.spend(18_000, at(now))
@@ -76,25 +76,25 @@ def test_a_great_burst_is_no_flood() -> None:
 
 @pytest.mark.parametrize("members", [3, 5, 50])
 @pytest.mark.parametrize("model", [1_600_000, 60 * MIB])
-def test_an_honest_round_never_waits(members: int, model: int) -> None:
-    """All that one peer may have to send in a round at once: models for or of all, its own two, and small talk."""
+def test_honest_round_traffic_is_never_delayed(members: int, model: int) -> None:
+    """One peer's worst case per round: a model for or from each member, two of its own, and small messages."""
     allowance = PeerQuota(compute_rate_limits(members, 64 * MIB), at(0))
     for round_ in range(60):
-        now = at(round_ * max(1.0, model * (members + 2) / (64 * MIB)))  # as fast as half a gigabit a second allows
+        now = at(round_ * max(1.0, model * (members + 2) / (64 * MIB)))  # as fast as 0.5 Gbit/s allows
         for _ in range(members + 2):
             assert allowance.spend(model, now) == 0.0
         for _ in range(min(4 * members, int(10 + 4 * members * model / MIB))):
             assert allowance.spend(1000, now) == 0.0
 
 
-def test_small_limits_leave_room_for_quick_rounds_too() -> None:
+def test_small_message_size_limit_still_allows_fast_rounds() -> None:
     allowance = PeerQuota(compute_rate_limits(5, 2 * MIB), at(0))
     for second in range(60):
         for _ in range(7):
             assert allowance.spend(2 * MIB, at(second)) == 0.0
 
 
-def test_a_turnstile_lets_each_source_through_at_its_own_rate() -> None:
+def test_keyed_limiter_limits_each_source_independently() -> None:
     turnstile = KeyedRateLimiter(1.0, 3.0)
     assert [turnstile.allow("a", at(0)) for _ in range(4)] == [True, True, True, False]
     assert turnstile.allow("b", at(0))
@@ -102,7 +102,7 @@ def test_a_turnstile_lets_each_source_through_at_its_own_rate() -> None:
     assert turnstile.allow("a", at(1.0))
 
 
-def test_a_turnstile_forgets_who_was_away_longest() -> None:
+def test_keyed_limiter_evicts_least_recent_source() -> None:
     turnstile = KeyedRateLimiter(0.001, 1.0)
     for number in range(5000):
         assert turnstile.allow(number, at(0))

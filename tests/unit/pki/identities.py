@@ -9,7 +9,7 @@ from appliance.pki.trust_store import TrustStore
 
 
 def write_identity(folder: Path, authority: Authority, name: str, *, now: datetime | None = None) -> Identity:
-    """Write a CA certificate, a node's certificate and its key into a folder of their own."""
+    """Write a CA certificate, a node certificate and its key into a subdirectory."""
     home = folder / f"{name}-{authority.certificate.serial_number}"
     home.mkdir(exist_ok=True)
     key = generate_key()

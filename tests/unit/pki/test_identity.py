@@ -1,4 +1,4 @@
-"""Identities: what loads, and the one sentence for each that does not."""
+"""Loading and issuing node identities, and the error for each kind of invalid file."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -30,7 +30,7 @@ AUTHORITY = Authority.create("test")
 OTHER = Authority.create("test")
 
 
-def test_a_good_identity_loads(tmp_path: Path) -> None:
+def test_valid_identity_loads(tmp_path: Path) -> None:
     identity = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node0"), "node0")
     certificate = x509.load_der_x509_certificate(identity.certificate_der)
     assert get_node_name(certificate) == "node0"
@@ -75,24 +75,24 @@ def _foreign_ca(files: Identity) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage", "file", "sentence"),
+    ("damage", "file", "reason"),
     [
         (_remove_ca, "ca", "is missing"),
         (_remove_key, "private_key", "is missing"),
         (_open_key, "private_key", "chmod 600"),
-        (_other_key, "private_key", "does not belong to the certificate"),
+        (_other_key, "private_key", "does not match the certificate"),
         (_rsa_key, "private_key", "not an elliptic-curve key"),
-        (_rubbish_key, "private_key", "not an unencrypted private key"),
-        (_rubbish_certificate, "certificate", "is not a certificate in PEM"),
-        (_foreign_ca, "certificate", "a foreign certificate"),
+        (_rubbish_key, "private_key", "not an unencrypted PEM"),
+        (_rubbish_certificate, "certificate", "not a PEM certificate"),
+        (_foreign_ca, "certificate", "not signed by the CA"),
     ],
 )
-def test_damaged_files_are_told_by_name(
-    tmp_path: Path, damage: Callable[[Identity], None], file: str, sentence: str
+def test_invalid_identity_file_error_names_file(
+    tmp_path: Path, damage: Callable[[Identity], None], file: str, reason: str
 ) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node0")
     damage(files)
-    with pytest.raises(OperatorError, match=sentence) as refusal:
+    with pytest.raises(OperatorError, match=reason) as refusal:
         NodeIdentity.load(files, "node0")
     assert str(refusal.value).startswith(str(getattr(files, file)))
     assert "\n" not in str(refusal.value)
@@ -105,24 +105,24 @@ SAVED: dict[str, Callable[[bytes], bytes]] = {
     "text before": lambda content: b"The files of node0:\n" + content,
     "Windows": lambda content: content.replace(b"\n", b"\r\n"),
 }
-"""How files look that an editor has saved."""
+"""Changes that a text editor may make when it saves a file."""
 
 
-@pytest.mark.parametrize("saved", SAVED.values(), ids=SAVED.keys())
-def test_files_that_an_editor_has_saved_work_as_before(tmp_path: Path, saved: Callable[[bytes], bytes]) -> None:
+@pytest.mark.parametrize("reformat", SAVED.values(), ids=SAVED.keys())
+def test_pem_files_reformatted_by_editor_still_load(tmp_path: Path, reformat: Callable[[bytes], bytes]) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node0")
     for path in (files.ca, files.certificate, files.private_key):
-        path.write_bytes(saved(path.read_bytes()))
+        path.write_bytes(reformat(path.read_bytes()))
     identity = NodeIdentity.load(files, "node0")
     identity.use_trust_store(identity.trust, tmp_path / "trust.pem")
     identity.server_context()
     identity.client_context()
     news = revoke(AUTHORITY, [5], identity.trust.crls[0])
-    assert identity.trust.with_crl(saved(news.pem)).revoked == {5}
+    assert identity.trust.with_crl(reformat(news.pem)).revoked == {5}
 
 
-def test_what_tls_refuses_does_not_load(tmp_path: Path) -> None:
-    """So ``check`` refuses what a start would refuse."""
+def test_load_rejects_identity_that_tls_cannot_use(tmp_path: Path) -> None:
+    """This makes ``check`` reject the same identities as startup."""
     files, weak = write_identity(tmp_path, AUTHORITY, "node0"), ec.generate_private_key(ec.SECP192R1())
     files.private_key.write_bytes(key_pem(weak))
     files.certificate.write_bytes(certificate_pem(AUTHORITY.issue("node0", weak.public_key())))
@@ -130,22 +130,22 @@ def test_what_tls_refuses_does_not_load(tmp_path: Path) -> None:
         NodeIdentity.load(files, "node0")
 
 
-def test_the_certificate_of_another_node_is_refused(tmp_path: Path) -> None:
+def test_load_rejects_certificate_of_other_node(tmp_path: Path) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node1")
-    with pytest.raises(OperatorError, match="is the certificate of node1, and this node is node0"):
+    with pytest.raises(OperatorError, match=r"certificate of node1, .* is node0"):
         NodeIdentity.load(files, "node0")
 
 
 @pytest.mark.parametrize(
-    ("days", "sentence"), [(-900, "expired on"), (30, "valid only from")], ids=["expired", "of the future"]
+    ("days", "reason"), [(-900, "expired on"), (30, "valid only from")], ids=["expired", "not yet valid"]
 )
-def test_a_certificate_out_of_its_time_is_refused(tmp_path: Path, days: int, sentence: str) -> None:
+def test_load_rejects_certificate_outside_validity_period(tmp_path: Path, days: int, reason: str) -> None:
     files = write_identity(tmp_path, AUTHORITY, "node0", now=datetime.now(UTC) + timedelta(days=days))
-    with pytest.raises(OperatorError, match=sentence):
+    with pytest.raises(OperatorError, match=reason):
         NodeIdentity.load(files, "node0")
 
 
-def test_a_node_can_not_act_as_an_authority(tmp_path: Path) -> None:
+def test_node_certificate_cannot_act_as_ca(tmp_path: Path) -> None:
     node_key = generate_key()
     node = Authority(node_key, AUTHORITY.issue("node0", node_key.public_key()))
     forged = node.issue("node1", generate_key().public_key())
@@ -153,7 +153,7 @@ def test_a_node_can_not_act_as_an_authority(tmp_path: Path) -> None:
     assert not is_issued_by(AUTHORITY.certificate, AUTHORITY.certificate)
 
 
-def test_a_request_carries_the_name_and_the_key_and_nothing_else_is_taken_from_it() -> None:
+def test_certificate_from_csr_has_requested_name_and_key_and_given_host() -> None:
     key = generate_key()
     certificate = AUTHORITY.issue_from_csr(csr_pem("node7", key), host="10.0.0.7")
     assert get_node_name(certificate) == "node7"
@@ -163,39 +163,39 @@ def test_a_request_carries_the_name_and_the_key_and_nothing_else_is_taken_from_i
     assert is_issued_by(certificate, AUTHORITY.certificate)
 
 
-def test_bad_requests_are_refused() -> None:
+def test_ca_rejects_invalid_csr() -> None:
     def request(names: list[str], key: ec.EllipticCurvePrivateKey) -> bytes:
         builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
         extension = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
         return builder.add_extension(extension, critical=False).sign(key, SHA256()).public_bytes(Encoding.PEM)
 
     good = generate_key()
-    for content, sentence in [
+    for content, reason in [
         (b"rubbish", "is not a certificate signing request"),
         (request(["node0", "node1"], good), "one node name"),
         (request(["node0"], ec.generate_private_key(ec.SECP384R1())), "P-256"),
         (request(["*.example"], good), "DNS name"),
     ]:
-        with pytest.raises(OperatorError, match=sentence):
+        with pytest.raises(OperatorError, match=reason):
             AUTHORITY.issue_from_csr(content)
 
 
 @pytest.mark.parametrize("name", ["10.0.0.1", "a..b", "-a", "a-", "*", "A", "", "a" * 64, "node_0"])
-def test_names_that_tls_can_not_carry_are_refused(name: str) -> None:
+def test_ca_rejects_node_name_unusable_in_tls(name: str) -> None:
     with pytest.raises(OperatorError, match="node name"):
         AUTHORITY.issue(name, generate_key().public_key())
 
 
-def test_an_authority_is_read_back_from_its_files() -> None:
+def test_ca_round_trips_through_pem_and_rejects_invalid_pair() -> None:
     pair = key_pem(AUTHORITY.key), certificate_pem(AUTHORITY.certificate)
     assert Authority.parse(*pair).certificate == AUTHORITY.certificate
-    with pytest.raises(OperatorError, match="does not belong"):
+    with pytest.raises(OperatorError, match="does not match"):
         Authority.parse(pair[0], certificate_pem(OTHER.certificate))
     with pytest.raises(OperatorError, match="not valid PEM"):
         Authority.parse(b"", pair[1])
 
 
-def test_a_secret_that_others_may_read_is_refused(tmp_path: Path) -> None:
+def test_read_secret_rejects_world_readable_file(tmp_path: Path) -> None:
     secret = tmp_path / "consensus.secret"
     secret.write_bytes(b"x")
     secret.chmod(0o604)

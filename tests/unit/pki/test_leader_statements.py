@@ -1,4 +1,4 @@
-"""Leaders' statements: only a member's own, of this cluster, with a true signature, is believed."""
+"""A leader statement is accepted only if the member it names has validly signed it for this cluster."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -35,42 +35,44 @@ def _verifier(days: int = 0) -> StatementVerifier:
     return StatementVerifier(TrustStore.from_authority(AUTHORITY), "test", ["node0", "node1"], clock=lambda: now)
 
 
-def test_a_members_statement_is_believed(node0: NodeIdentity) -> None:
+def test_accepts_statement_signed_by_member(node0: NodeIdentity) -> None:
     verifier = _verifier()
     for _ in range(2):
         assert verifier.verify(_signed(node0)) == ("node0", STATEMENT)
 
 
-def test_what_is_said_in_anothers_name_or_for_another_cluster_is_refused(node0: NodeIdentity) -> None:
-    for change, reason in [({"leader": "node1"}, "in the name of another"), ({"cluster": "x"}, "another cluster")]:
+def test_rejects_statement_for_other_leader_or_cluster(node0: NodeIdentity) -> None:
+    for change, reason in [({"leader": "node1"}, "another leader"), ({"cluster": "x"}, "another cluster")]:
         with pytest.raises(RemoteError, match=reason):
             _verifier().verify(_signed(node0, msgspec.structs.replace(STATEMENT, **change)))
 
 
-def test_foreign_and_unknown_signers_are_refused(tmp_path: Path) -> None:
+def test_rejects_signer_from_foreign_ca_or_non_member(tmp_path: Path) -> None:
     for authority, name in [(Authority.create("test"), "node0"), (AUTHORITY, "guest")]:
         identity = NodeIdentity.load(write_identity(tmp_path, authority, name), name)
-        with pytest.raises(RemoteError, match="not a member's"):
+        with pytest.raises(RemoteError, match="not issued to a member"):
             _verifier().verify(_signed(identity, msgspec.structs.replace(STATEMENT, leader=name)))
 
 
-@pytest.mark.parametrize("days", [-1, 900], ids=["not yet", "no longer"])
-def test_a_certificate_out_of_its_time_is_refused_also_from_the_cache(node0: NodeIdentity, days: int) -> None:
+@pytest.mark.parametrize("days", [-1, 900], ids=["not yet valid", "expired"])
+def test_rejects_cached_certificate_outside_validity_period(node0: NodeIdentity, days: int) -> None:
     times = [datetime.now(UTC), datetime.now(UTC) + timedelta(days=days)]
     verifier = StatementVerifier(TrustStore.from_authority(AUTHORITY), "test", ["node0"], clock=lambda: times.pop(0))
     verifier.verify(_signed(node0))
-    with pytest.raises(RemoteError, match="not valid at this time"):
+    with pytest.raises(RemoteError, match="expired or not yet valid"):
         verifier.verify(_signed(node0))
 
 
-def test_a_signature_over_the_bare_payload_is_refused(node0: NodeIdentity) -> None:
+def test_rejects_signature_over_other_payload(node0: NodeIdentity) -> None:
     signed = msgspec.structs.replace(_signed(node0), signature=node0.sign(b""))
     with pytest.raises(RemoteError, match="signature"):
         _verifier().verify(signed)
 
 
 @given(field=st.sampled_from(["payload", "signature"]), offset=st.integers(0, 4095), mask=st.integers(1, 255))
-def test_any_changed_byte_is_refused(node0: NodeIdentity, field: str, offset: int, mask: int) -> None:
+def test_rejects_any_modified_byte_in_payload_or_signature(
+    node0: NodeIdentity, field: str, offset: int, mask: int
+) -> None:
     signed = _signed(node0)
     content = bytearray(getattr(signed, field))
     content[offset % len(content)] ^= mask
@@ -78,12 +80,12 @@ def test_any_changed_byte_is_refused(node0: NodeIdentity, field: str, offset: in
         _verifier().verify(msgspec.structs.replace(signed, **{field: bytes(content)}))
 
 
-# A serial number that a change made negative: the library warns today, and will refuse it in a later release.
+# A mutation can make the serial number negative. cryptography warns about that, and a future release will reject it.
 @pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
 @settings(max_examples=1500)
 @given(offset=st.integers(0, 4095), mask=st.integers(1, 255))
-def test_a_changed_certificate_raises_nothing_else(node0: NodeIdentity, offset: int, mask: int) -> None:
-    """One bit is not covered by the authority's signature: the count of unused bits in the signature's own frame."""
+def test_modified_certificate_raises_only_remote_error(node0: NodeIdentity, offset: int, mask: int) -> None:
+    """A mutation may pass: the CA's signature does not cover the unused-bits count of its own BIT STRING."""
     content = bytearray(node0.certificate_der)
     content[offset % len(content)] ^= mask
     try:
@@ -95,6 +97,6 @@ def test_a_changed_certificate_raises_nothing_else(node0: NodeIdentity, offset: 
 
 @pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
 @given(content=st.binary(max_size=500))
-def test_rubbish_raises_nothing_else(content: bytes) -> None:
+def test_random_bytes_raise_only_remote_error(content: bytes) -> None:
     with pytest.raises(RemoteError):
         _verifier().verify(SignedStatement(payload=content, certificate=content, signature=content))

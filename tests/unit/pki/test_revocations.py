@@ -1,4 +1,4 @@
-"""Revocation lists: made, read, refused; and what TLS and statements make of them."""
+"""Creating, parsing and rejecting CRLs, and their effect on TLS and on signed statements."""
 
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -22,24 +22,24 @@ AUTHORITY, OTHER = Authority.create("c"), Authority.create("c")
 LIST = revoke(AUTHORITY, [7, 2**150])
 
 
-def test_a_list_comes_back_from_both_of_its_forms() -> None:
+def test_crl_round_trips_through_der_and_pem() -> None:
     for content in (LIST.der, LIST.pem):
         assert parse_crl(content, AUTHORITY.certificate) == LIST
     assert (LIST.number, set(LIST.serials)) == (1, {7, 2**150})
 
 
-def test_a_later_list_has_all_of_the_former_and_a_higher_number() -> None:
+def test_new_crl_keeps_previous_serials_and_increments_number() -> None:
     later = revoke(AUTHORITY, [9], LIST)
     assert (later.number, set(later.serials)) == (2, {7, 9, 2**150})
 
 
-def test_another_authoritys_list_is_refused() -> None:
-    with pytest.raises(RemoteError, match="not signed by this cluster's authority"):
+def test_rejects_crl_from_other_ca() -> None:
+    with pytest.raises(RemoteError, match="not signed by this cluster's CA"):
         parse_crl(LIST.der, OTHER.certificate)
 
 
 @given(st.integers(0, len(LIST.der) - 1), st.integers(1, 255))
-def test_any_changed_byte_is_refused(place: int, change: int) -> None:
+def test_rejects_crl_with_any_modified_byte(place: int, change: int) -> None:
     damaged = bytearray(LIST.der)
     damaged[place] ^= change
     with pytest.raises(RemoteError):
@@ -47,14 +47,14 @@ def test_any_changed_byte_is_refused(place: int, change: int) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_rubbish_is_refused_and_raises_nothing_else(content: bytes) -> None:
+def test_random_bytes_raise_only_remote_error(content: bytes) -> None:
     for each in (content, b"-----BEGIN X509 CRL-----\n" + content, LIST.der[:40] + content):
         with pytest.raises(RemoteError):
             parse_crl(each, AUTHORITY.certificate)
 
 
-def test_a_list_is_good_as_long_as_the_authority_is() -> None:
-    """A list that ran out would let everybody in again, or keep everybody out."""
+def test_crl_is_valid_until_ca_expires() -> None:
+    """An expired CRL would either readmit every revoked node or lock out all nodes."""
 
     crl = x509.load_der_x509_crl(LIST.der)
     assert crl.next_update_utc == AUTHORITY.certificate.not_valid_after_utc
@@ -62,7 +62,7 @@ def test_a_list_is_good_as_long_as_the_authority_is() -> None:
 
 
 def _handshake(server: NodeIdentity, client: NodeIdentity, name: str) -> None:
-    """Do a TLS handshake in memory. Raises ssl.SSLError if either side refuses the other."""
+    """Run a TLS handshake in memory. Raises ssl.SSLError if either side rejects the other."""
     a, b = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = [
         server.server_context().wrap_bio(a, b, server_side=True),
@@ -76,7 +76,7 @@ def _handshake(server: NodeIdentity, client: NodeIdentity, name: str) -> None:
                 continue
 
 
-def test_tls_refuses_a_revoked_certificate_on_either_side_and_no_other(tmp_path: Path) -> None:
+def test_tls_rejects_only_revoked_certificate_as_client_or_server(tmp_path: Path) -> None:
     good = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node0"), "node0")
     bad = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node1"), "node1")
     third = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node2"), "node2")
@@ -91,7 +91,7 @@ def test_tls_refuses_a_revoked_certificate_on_either_side_and_no_other(tmp_path:
     _handshake(third, good, "node2")
 
 
-def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke(tmp_path: Path) -> None:
+def test_both_cas_are_trusted_and_can_revoke_during_rotation(tmp_path: Path) -> None:
     both = TrustStore.from_authority(AUTHORITY).pem + TrustStore.from_authority(OTHER).pem
     nodes = []
     for name, authority in (("node0", AUTHORITY), ("node1", OTHER)):
@@ -110,17 +110,17 @@ def test_while_one_authority_takes_anothers_place_both_count_and_both_can_revoke
             _handshake(node, peer, node.node)
 
 
-def test_an_authority_without_its_list_is_not_trusted(tmp_path: Path) -> None:
-    """TLS could not tell whether it has revoked a certificate."""
+def test_trust_store_rejects_ca_without_crl(tmp_path: Path) -> None:
+    """Without the CRL, TLS cannot check whether that CA has revoked a certificate."""
     (tmp_path / "ca.pem").write_bytes(TrustStore.from_authority(AUTHORITY).pem + certificate_pem(OTHER.certificate))
     with pytest.raises(
         OperatorError,
-        match=r"ca\.pem: the authority's revocation list is missing; put the authority's ca\.pem in place",
+        match=r"ca\.pem: .*revocation list is missing; install .*ca\.pem",
     ):
         TrustStore.read(tmp_path / "ca.pem")
 
 
-def test_what_a_revoked_node_signs_is_not_believed(tmp_path: Path) -> None:
+def test_rejects_statement_signed_by_revoked_node(tmp_path: Path) -> None:
     identity = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node1"), "node1")
     payload = encode(LeaderKeyAnnouncement("c", "node1", 3, bytes(32), bytes(256)))
     signed = SignedStatement(payload, identity.certificate_der, identity.sign(payload))
@@ -131,7 +131,7 @@ def test_what_a_revoked_node_signs_is_not_believed(tmp_path: Path) -> None:
         verifier.verify(signed)
 
 
-def test_the_registry_revokes_all_of_a_node_and_one_file(tmp_path: Path) -> None:
+def test_ca_store_revokes_by_node_name_or_certificate_file(tmp_path: Path) -> None:
     registry = _registry(tmp_path)
     first, second, other = (
         registry.authority.issue(name, generate_key().public_key()) for name in ("node1", "node1", "node2")
@@ -147,12 +147,12 @@ def test_the_registry_revokes_all_of_a_node_and_one_file(tmp_path: Path) -> None
     assert len(registry.crl.serials) == 3
 
 
-def test_the_registry_refuses_what_it_did_not_issue(tmp_path: Path) -> None:
+def test_ca_store_cannot_revoke_certificate_it_did_not_issue(tmp_path: Path) -> None:
     registry = _registry(tmp_path)
-    with pytest.raises(OperatorError, match="no certificate of this name was issued here"):
+    with pytest.raises(OperatorError, match=r"node9: .*issued no certificate"):
         registry.revoke("node9")
     foreign = write_identity(tmp_path, Authority.create("another"), "node1")
-    with pytest.raises(OperatorError, match="was not issued by the authority"):
+    with pytest.raises(OperatorError, match="not issued by the CA"):
         registry.revoke(str(foreign.certificate))
 
 

@@ -1,6 +1,6 @@
-"""A real disk that fails: ext4 on a loop device whose file can't grow while something else takes all its space.
+"""A real failing disk: ext4 on a loop device whose sparse backing file cannot grow while a filler takes the space.
 
-The kernel does with it what it does with any disk that reports errors: fsync fails once, and the pages count as clean.
+The kernel treats it like any disk with I/O errors: fsync fails once, and the pages are then marked clean.
 """
 
 import os
@@ -14,15 +14,15 @@ import pytest
 
 _IMAGE_MB, _SPACE_MB = 12, 16
 _PAGE = 4096
-"""The file system's blocks are memory's pages: a loop device takes a write of which only a part has found a place."""
+"""Block size, equal to the page size: a loop device reports success for a write that was only partly stored."""
 _TOOLS = ("mount", "umount", "mkfs.ext4", "fstrim")
 
 
 class FailingDisk:
-    """Make one with ``failing_disk``.
+    """A disk with injectable write errors. Create one with ``failing_disk``.
 
     Attributes:
-        folder: where it is mounted.
+        mount_point: the root directory of the disk.
     """
 
     def __init__(self, home: Path) -> None:
@@ -33,8 +33,8 @@ class FailingDisk:
 
     @contextmanager
     def failing(self) -> Iterator[None]:
-        """Have each write fail that goes to blocks which were free before."""
-        # A file system that can't write what is its own makes itself read-only. So that gets its place before.
+        """Make every write to a previously free block fail."""
+        # A file system that fails to write its metadata turns read-only, so flush the metadata first.
         subprocess.run(["sync", "--file-system", str(self.folder)], check=True)
         subprocess.run(["fstrim", str(self.folder)], check=True)
         with self._filler.open("wb", buffering=0) as file:
@@ -50,27 +50,27 @@ class FailingDisk:
 
     @contextmanager
     def after_power_loss(self) -> Iterator[Path]:
-        """Return what somebody finds who starts the machine again: what is on the disk, and not what memory has."""
+        """Yield a mounted copy of the disk as after a reboot, without the contents of the page cache."""
         image, folder = self._home / "image", self._home / "later"
         shutil.copy(self._image, image)
         with _mounted(folder, "-o", "loop", image):
             yield folder
 
     def make(self) -> None:
-        """Write the whole image, so that the file system's own blocks have their place."""
+        """Format the image and allocate all of it, so that metadata blocks are backed."""
         self._image.touch()
         os.truncate(self._image, _IMAGE_MB << 20)
         subprocess.run(["mkfs.ext4", "-q", "-F", "-b", str(_PAGE), str(self._image)], check=True)
-        self._image.write_bytes(self._image.read_bytes())  # with what were holes
+        self._image.write_bytes(self._image.read_bytes())  # fills the holes
 
 
 @contextmanager
 def failing_disk(home: Path) -> Iterator[FailingDisk]:
-    """Mount one below a folder. Skips the test where that can't be done."""
+    """Mount a failing disk under ``home``, or skip the test if that is not possible."""
     if os.geteuid() != 0:
-        pytest.skip("to mount a disk that fails takes root")
+        pytest.skip("mounting a failing disk requires root")
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
-        pytest.skip(f"this machine has no {missing[0]}")
+        pytest.skip(f"{missing[0]} is not installed")
     disk = FailingDisk(home)
     try:
         with _mounted(home / "back", "-t", "tmpfs", "-o", f"size={_SPACE_MB}m", "tmpfs"):
@@ -78,7 +78,7 @@ def failing_disk(home: Path) -> Iterator[FailingDisk]:
             with _mounted(disk.folder, "-o", "loop", disk._image):
                 yield disk
     except _NoMountError as error:
-        pytest.skip(f"this machine lets its root mount no {error}")
+        pytest.skip(f"can't mount a {error}")
 
 
 class _NoMountError(Exception):

@@ -1,4 +1,4 @@
-"""How good models are at this site: kept for each study, over restarts."""
+"""The store of this site's evaluation results, per study and across restarts."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ def _newest(judgements: EvaluationStore, study: str) -> LocalEvaluation | None:
     return found and msgspec.structs.replace(found, answers={})
 
 
-def test_the_newest_of_each_study_outlives_the_node(tmp_path: Path) -> None:
+def test_latest_evaluation_per_study_survives_restart(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     for study, digit in (("loans", 1), ("fraud", 2), ("loans", 3)):
         _add(judgements, study, digit)
@@ -32,7 +32,7 @@ def test_the_newest_of_each_study_outlives_the_node(tmp_path: Path) -> None:
         assert tuple(_newest(each, name) for name in ("loans", "fraud", "cards")) == (judgement(3), judgement(2), None)
 
 
-def test_there_are_only_so_many(tmp_path: Path) -> None:
+def test_least_recently_updated_study_is_evicted(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     for number in range(MAX_STUDIES + 1):
         _add(judgements, f"study-{number}", number)
@@ -42,7 +42,7 @@ def test_there_are_only_so_many(tmp_path: Path) -> None:
     assert _newest(judgements, "loans") == judgement(MAX_STUDIES)
 
 
-def test_a_damaged_file_is_begun_anew(tmp_path: Path) -> None:
+def test_corrupt_file_yields_empty_store(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     _add(judgements, "loans", 1)
     judgements.save()
@@ -50,7 +50,7 @@ def test_a_damaged_file_is_begun_anew(tmp_path: Path) -> None:
     assert EvaluationStore(tmp_path / "judgements").get("loans") is None
 
 
-def test_it_counts_though_it_can_not_be_kept(tmp_path: Path) -> None:
+def test_evaluation_stays_in_memory_when_save_fails(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "gone" / "judgements")
     _add(judgements, "loans", 1)
     with pytest.raises(StateError):
@@ -64,7 +64,7 @@ def gain(digit: int, own: float) -> Gain:
     return Gain(judgement(digit).model, together, together, answer, saved=0.1, error=0.01)
 
 
-def test_a_sites_answers_are_kept_for_each_version_and_the_newest_comparison(tmp_path: Path) -> None:
+def test_stores_metrics_per_version_and_gain_of_newest_version(tmp_path: Path) -> None:
     judgements = EvaluationStore(tmp_path / "judgements")
     for digit in (1, 2, 3):
         _add(judgements, "loans", digit)
@@ -75,7 +75,7 @@ def test_a_sites_answers_are_kept_for_each_version_and_the_newest_comparison(tmp
     found = EvaluationStore(tmp_path / "judgements").get("loans")
     assert found is not None
     assert found.model == judgement(4).model
-    assert found.gain == gain(2, 0.92), "and not that of an older version, which came later"
+    assert found.gain == gain(2, 0.92), "a later result for an older version must not replace it"
     assert [answer.accuracy for answer in found.answers.values()] == [0.91, 0.92, 0.9, 0.9]
     _add(judgements, "loans", 2)
     found = judgements.get("loans")

@@ -1,4 +1,4 @@
-"""A disk that fails for a while: what was said to be durable is on it, whatever the kernel's memory has."""
+"""After a temporary disk failure, data reported as durable is on the disk and not just in the page cache."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,7 +19,7 @@ from appliance.trainer.approvals import APPROVALS_DIR, Approvals
 from tests.unit.storage.failing_disk import FailingDisk, failing_disk
 
 LARGE = bytes(range(256)) * 400
-"""More than a block, so that it has to go to a new place."""
+"""Larger than a block, so that writing it allocates new blocks."""
 STUDY = Study("digits")
 
 
@@ -34,8 +34,8 @@ def _log(folder: Path) -> tuple[HardState, list[Entry], Snapshot | None]:
         return log.hard_state, list(log.recovered.entries), log.recovered.snapshot
 
 
-def test_a_log_has_on_the_disk_what_it_says_after_a_failure(disk: FailingDisk) -> None:
-    """The kernel's memory has the entry whose write failed; a node that starts again answers for it."""
+def test_log_reopened_after_write_failure_is_durable(disk: FailingDisk) -> None:
+    """The entries whose write failed are still in the page cache, and a restarted node acknowledges them."""
     folder = disk.folder / "consensus"
     with ConsensusLog(folder) as log:
         log.save(HardState(1, "node0"), None, None, [Entry(1, 1, "data", b"small")])
@@ -85,9 +85,9 @@ def _keep_update(folder: Path) -> None:
             lambda folder: [path.read_bytes() for path in (folder / APPROVALS_DIR).iterdir()],
         ),
     ],
-    ids=["vote", "snapshot", "model", "kept update", "residual", "locks", "approval"],
+    ids=["vote", "snapshot", "model", "pending update", "residual", "seed shares", "approval"],
 )
-def test_what_is_written_again_after_a_failure_is_on_the_disk(
+def test_write_retried_after_failure_is_durable(
     disk: FailingDisk, write: Callable[[Path], object], read: Callable[[Path], object]
 ) -> None:
     folder = disk.folder / "some"

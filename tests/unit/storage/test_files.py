@@ -1,4 +1,4 @@
-"""Durable files: old or new content, never half, and no temporary left behind."""
+"""Atomic, durable file operations: either the old or the new content, and no leftover temporary file."""
 
 import errno
 import os
@@ -12,16 +12,16 @@ from appliance.storage.files import fsync_directory, remove_durably, replace_dur
 from appliance.storage.wal import ConsensusLog
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_what_root_writes_belongs_to_the_owner_of_the_folder(tmp_path: Path) -> None:
-    """Else the service could not read the key that its operator has renewed."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
+def test_file_written_by_root_gets_owner_of_directory(tmp_path: Path) -> None:
+    """Otherwise the service could not read a key that the operator has renewed as root."""
     os.chown(tmp_path, 65534, 65533)
     write_atomically(tmp_path / "node.key", b"secret")
     found = (tmp_path / "node.key").stat()
     assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) == (65534, 65533, 0o600)
 
 
-def test_writes_and_replaces_with_the_asked_mode(tmp_path: Path) -> None:
+def test_write_replaces_file_with_requested_mode(tmp_path: Path) -> None:
     path = tmp_path / "state"
     write_atomically(path, b"old")
     write_atomically(path, b"new", mode=0o640)
@@ -38,7 +38,7 @@ def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("step", ["write", "fsync", "replace"])
-def test_full_disk_keeps_the_old_content_and_leaves_no_temporary(
+def test_full_disk_keeps_old_content_and_leaves_no_temp_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     path = tmp_path / "state"
@@ -55,14 +55,14 @@ def test_full_disk_keeps_the_old_content_and_leaves_no_temporary(
     assert os.listdir(tmp_path) == ["state"]
 
 
-def test_missing_folder_is_one_plain_sentence(tmp_path: Path) -> None:
-    with pytest.raises(StateError, match="there is no such file or folder"):
+def test_missing_directory_raises_state_error(tmp_path: Path) -> None:
+    with pytest.raises(StateError, match="no such file or directory"):
         write_atomically(tmp_path / "nowhere" / "state", b"")
-    with pytest.raises(StateError, match="there is no such file or folder"):
+    with pytest.raises(StateError, match="no such file or directory"):
         fsync_directory(tmp_path / "nowhere")
 
 
-def test_removes_and_does_not_mind_a_missing_file(tmp_path: Path) -> None:
+def test_remove_ignores_missing_file(tmp_path: Path) -> None:
     path = tmp_path / "state"
     write_atomically(path, b"x")
     remove_durably(path)
@@ -70,19 +70,19 @@ def test_removes_and_does_not_mind_a_missing_file(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-def test_remove_of_a_folder_is_refused(tmp_path: Path) -> None:
+def test_remove_rejects_directory(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     with pytest.raises(StateError, match="can't remove"):
         remove_durably(tmp_path / "folder")
 
 
 def recorded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return a list that grows with each call that makes something durable, or changes a name."""
+    """Return a list that records every later call of fsync, replace and unlink."""
     calls: list[str] = []
     real_fsync, real_replace, real_unlink = os.fsync, os.replace, os.unlink
 
     def fsync(handle: int) -> None:
-        calls.append("fsync of a folder" if stat.S_ISDIR(os.fstat(handle).st_mode) else "fsync of a file")
+        calls.append("fsync of a directory" if stat.S_ISDIR(os.fstat(handle).st_mode) else "fsync of a file")
         real_fsync(handle)
 
     def replace(source: str, target: Path) -> None:
@@ -99,35 +99,35 @@ def recorded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return calls
 
 
-def test_a_name_is_durable_only_with_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_remove_and_replace_fsync_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = recorded(monkeypatch)
     write_atomically(tmp_path / "state", b"x")
-    assert calls == ["fsync of a file", "replace", "fsync of a folder"]
+    assert calls == ["fsync of a file", "replace", "fsync of a directory"]
     calls.clear()
     remove_durably(tmp_path / "state")
-    assert calls == ["unlink", "fsync of a folder"]
+    assert calls == ["unlink", "fsync of a directory"]
     (tmp_path / "next").write_bytes(b"y")
     calls.clear()
     replace_durably(tmp_path / "next", tmp_path / "state")
-    assert calls == ["replace", "fsync of a folder"]
+    assert calls == ["replace", "fsync of a directory"]
     assert [(path.name, path.read_bytes()) for path in tmp_path.iterdir()] == [("state", b"y")]
 
 
-def test_a_replacement_that_is_not_there_is_named(tmp_path: Path) -> None:
-    with pytest.raises(StateError, match=r"can't replace .*state: there is no such file"):
+def test_replace_with_missing_source_raises_state_error(tmp_path: Path) -> None:
+    with pytest.raises(StateError, match=r"can't replace .*state: no such file"):
         replace_durably(tmp_path / "next", tmp_path / "state")
 
 
-def test_a_new_log_is_durable_with_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_creating_log_fsyncs_file_and_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = recorded(monkeypatch)
     with ConsensusLog(tmp_path / "consensus"):
-        assert calls[-3:] == ["fsync of a file", "replace", "fsync of a folder"]
+        assert calls[-3:] == ["fsync of a file", "replace", "fsync of a directory"]
 
 
-def test_what_is_there_may_be_kept(tmp_path: Path) -> None:
+def test_write_without_overwrite_keeps_existing_file(tmp_path: Path) -> None:
     path = tmp_path / "export"
     write_atomically(path, b"first", overwrite=False)
-    with pytest.raises(StateError, match=r"export: it is there already, and stays as it is"):
+    with pytest.raises(StateError, match=r"export: it already exists"):
         write_atomically(path, b"second", overwrite=False)
     assert path.read_bytes() == b"first"
     assert [entry.name for entry in tmp_path.iterdir()] == ["export"]

@@ -1,4 +1,4 @@
-"""Models by digest, and the kept update: what is damaged is never returned, and never mistaken for nothing."""
+"""Stores for models, the pending update and the residual. Corrupt data is reported as such and never returned."""
 
 import stat
 from pathlib import Path
@@ -17,13 +17,13 @@ UPDATE = PendingUpdate(
 
 
 def keep(store: UpdateStore, update: PendingUpdate) -> None:
-    """Let an update's weights arrive, and keep it."""
+    """Write an update's weights and save it as the pending update."""
     with store.weights.open_incoming() as arriving:
         arriving.write(bytes(update.weights))
         store.save(update, arriving.commit())
 
 
-def test_a_model_comes_back_by_its_digest_after_a_restart(tmp_path: Path) -> None:
+def test_model_is_retrievable_by_digest_after_restart(tmp_path: Path) -> None:
     digest = ModelStore(tmp_path / "a" / "models").put(b"model")
     store = ModelStore(tmp_path / "a" / "models")
     assert digest == compute_digest(b"model")
@@ -32,7 +32,7 @@ def test_a_model_comes_back_by_its_digest_after_a_restart(tmp_path: Path) -> Non
     assert store.digests() == {digest}
 
 
-def test_files_are_for_their_owner_only(tmp_path: Path) -> None:
+def test_files_are_owner_only(tmp_path: Path) -> None:
     ModelStore(tmp_path / "models").put(b"model")
     keep(UpdateStore(tmp_path / "update"), UPDATE)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
@@ -41,7 +41,7 @@ def test_files_are_for_their_owner_only(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.parent.stat().st_mode) for path in files} == {0o700}
 
 
-def test_the_same_model_twice_is_one_file_written_once(tmp_path: Path) -> None:
+def test_putting_same_model_twice_writes_one_file_once(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     assert store.put(b"model") == store.put(b"model")
     (file,) = tmp_path.iterdir()
@@ -50,7 +50,7 @@ def test_the_same_model_twice_is_one_file_written_once(tmp_path: Path) -> None:
     assert file.stat().st_ino == before
 
 
-def test_a_damaged_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None:
+def test_corrupt_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     digest = store.put(b"model")
     (file,) = tmp_path.iterdir()
@@ -65,7 +65,7 @@ def test_a_damaged_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None
     assert store.get(digest) == b"model"
 
 
-def test_a_model_that_never_was_is_absent_and_not_damaged(tmp_path: Path) -> None:
+def test_unknown_model_is_absent_but_not_corrupt(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     absent = store.get(compute_digest(b"other"))
     assert isinstance(absent, Absent)
@@ -73,7 +73,7 @@ def test_a_model_that_never_was_is_absent_and_not_damaged(tmp_path: Path) -> Non
     assert not store.has(compute_digest(b"other"))
 
 
-def test_remove_takes_what_is_named_and_nothing_else(tmp_path: Path) -> None:
+def test_delete_marked_removes_only_marked_models(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     digests = [store.put(bytes([number])) for number in range(4)]
     (tmp_path / "notes.txt").write_text("mine")
@@ -85,61 +85,61 @@ def test_remove_takes_what_is_named_and_nothing_else(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("digest", ["", "sha256:", "sha256:../../etc/passwd", "sha256:" + "A" * 64, "x" * 64])
-def test_what_is_no_digest_never_becomes_a_path(tmp_path: Path, digest: str) -> None:
+def test_invalid_digest_is_never_used_as_path(tmp_path: Path, digest: str) -> None:
     with pytest.raises(ValueError, match="not a digest"):
         ModelStore(tmp_path).get(digest)
 
 
-def test_leftovers_of_a_crash_in_mid_write_are_removed_at_open(tmp_path: Path) -> None:
+def test_leftover_temp_files_are_removed_on_open(tmp_path: Path) -> None:
     (tmp_path / ".abc.safetensors.x1.tmp").write_bytes(b"half")
     ModelStore(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_can_not_be_made_is_named(tmp_path: Path) -> None:
+def test_directory_creation_error_names_path(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     for store in (ModelStore, UpdateStore, ResidualStore):
         with pytest.raises(StateError, match=str(tmp_path / "file" / "models")):
             store(tmp_path / "file" / "models")
 
 
-def test_a_file_that_can_not_be_read_is_named(tmp_path: Path) -> None:
+def test_read_error_names_file(tmp_path: Path) -> None:
     store = ModelStore(tmp_path)
     (tmp_path / ("0" * 64 + ".safetensors")).mkdir()
     with pytest.raises(StateError, match="0000"):
         store.get("sha256:" + "0" * 64)
 
 
-def test_the_kept_update_survives_a_restart_and_is_the_last_one(tmp_path: Path) -> None:
+def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     keep(store, msgspec.structs.replace(UPDATE, round=6))
     keep(store, UPDATE)
     assert UpdateStore(tmp_path).get() == UPDATE
 
 
-def test_no_update_is_kept_before_the_first_and_after_a_drop(tmp_path: Path) -> None:
+def test_no_pending_update_initially_or_after_clear(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    assert store.get() == Absent("no update is kept")
+    assert store.get() == Absent("there is no pending update")
     keep(store, UPDATE)
     store.clear()
     store.clear()
-    assert store.get() == Absent("no update is kept")
+    assert store.get() == Absent("there is no pending update")
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("place", [0, 24, 25, 56, 57, 100, -1])
-def test_one_changed_byte_anywhere_refuses_the_update_and_sets_it_aside(tmp_path: Path, place: int) -> None:
+@pytest.mark.parametrize("offset", [0, 24, 25, 56, 57, 100, -1])
+def test_update_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
     store = UpdateStore(tmp_path)
     keep(store, UPDATE)
     file = tmp_path / "update"
     content = bytearray(file.read_bytes())
-    content[place] ^= 1
+    content[offset] ^= 1
     file.write_bytes(content)
     _is_refused_once(store, file)
 
 
 @pytest.mark.parametrize("length", [0, 1, 25, 57, 100])
-def test_an_update_that_is_cut_short_is_refused_and_set_aside(tmp_path: Path, length: int) -> None:
+def test_truncated_update_is_quarantined(tmp_path: Path, length: int) -> None:
     store = UpdateStore(tmp_path)
     keep(store, UPDATE)
     file = tmp_path / "update"
@@ -147,7 +147,7 @@ def test_an_update_that_is_cut_short_is_refused_and_set_aside(tmp_path: Path, le
     _is_refused_once(store, file)
 
 
-def test_a_whole_record_of_another_shape_is_refused_and_set_aside(tmp_path: Path) -> None:
+def test_update_with_valid_checksum_but_invalid_schema_is_quarantined(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     keep(store, msgspec.structs.replace(UPDATE, update_id=b"short"))
     file = tmp_path / "update"
@@ -155,7 +155,7 @@ def test_a_whole_record_of_another_shape_is_refused_and_set_aside(tmp_path: Path
 
 
 @pytest.mark.parametrize("content", [b"", b"other weights"])
-def test_damaged_weights_are_refused_with_their_update(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_weights_invalidate_pending_update(tmp_path: Path, content: bytes) -> None:
     store = UpdateStore(tmp_path)
     keep(store, UPDATE)
     (file,) = tmp_path.glob("*.safetensors")
@@ -163,11 +163,11 @@ def test_damaged_weights_are_refused_with_their_update(tmp_path: Path, content: 
     _is_refused_once(store, file)
 
 
-def test_an_update_of_another_version_stays_with_its_weights(tmp_path: Path) -> None:
-    """Whoever installs that version again can give both their names back: a finished training is not lost."""
+def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Path) -> None:
+    """After reinstalling that version, an operator can rename both files back, so that no training is lost."""
     store = UpdateStore(tmp_path)
     keep(store, UPDATE)
-    write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"what nobody here knows")
+    write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"unknown format")
     assert isinstance(store.get(), Absent)
     keep(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
     store.clear()
@@ -178,7 +178,7 @@ def test_an_update_of_another_version_stays_with_its_weights(tmp_path: Path) -> 
     }
 
 
-def test_weights_that_half_arrived_leave_nothing(tmp_path: Path) -> None:
+def test_uncommitted_weights_leave_no_file(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     with store.weights.open_incoming() as arriving:
         arriving.write(b"half")
@@ -193,11 +193,11 @@ def _is_refused_once(store: UpdateStore, file: Path) -> None:
     assert str(file) in absent.reason
     assert not file.exists()
     assert not (store._path).exists()
-    assert store.get() == Absent("no update is kept")
+    assert store.get() == Absent("there is no pending update")
 
 
-def test_a_model_that_is_put_again_before_the_sweep_stays(tmp_path: Path) -> None:
-    """It was too old to keep, and then a rollback's: its holder said that it is durable (invariant 3)."""
+def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
+    """An old model marked for deletion becomes a rollback target, and the node has acknowledged it (invariant 3)."""
     store = ModelStore(tmp_path / "models")
     old, older = store.put(b"old"), store.put(b"older")
     store.mark_for_deletion({old, older})
@@ -209,10 +209,10 @@ def test_a_model_that_is_put_again_before_the_sweep_stays(tmp_path: Path) -> Non
 
 
 LOST = Residual(b"i" * 16, "digits", b"k" * 32, memoryview(b"weights" * 100))
-NOTHING = Absent("no residual is kept")
+NOTHING = Absent("no residual is stored")
 
 
-def test_a_residual_holds_once_its_update_counted_and_not_before(tmp_path: Path) -> None:
+def test_residual_takes_effect_only_after_its_update_is_aggregated(tmp_path: Path) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
     assert ResidualStore(tmp_path).get() == NOTHING
@@ -220,7 +220,7 @@ def test_a_residual_holds_once_its_update_counted_and_not_before(tmp_path: Path)
     assert ResidualStore(tmp_path).get() == LOST
     assert store.resolve_next(LOST.update_id, LOST.key_id) is None
     assert store.resolve_next(LOST.update_id, b"") is None
-    assert store.get() == LOST, "settling again changes nothing"
+    assert store.get() == LOST, "resolving again changes nothing"
     store.clear()
     assert store.get() == NOTHING
     assert list(tmp_path.iterdir()) == []
@@ -229,9 +229,7 @@ def test_a_residual_holds_once_its_update_counted_and_not_before(tmp_path: Path)
 @pytest.mark.parametrize(
     ("update_id", "key_id"), [(b"j" * 16, LOST.key_id), (LOST.update_id, b"l" * 32), (LOST.update_id, b"")]
 )
-def test_the_residual_of_an_update_that_did_not_count_is_given_up(
-    tmp_path: Path, update_id: bytes, key_id: bytes
-) -> None:
+def test_residual_of_unaggregated_update_is_discarded(tmp_path: Path, update_id: bytes, key_id: bytes) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
     store.resolve_next(LOST.update_id, LOST.key_id)
@@ -241,22 +239,22 @@ def test_the_residual_of_an_update_that_did_not_count_is_given_up(
     assert store.get() == LOST
 
 
-def test_a_residual_of_another_version_stays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_residual_from_other_version_is_quarantined(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ResidualStore(tmp_path)
-    write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"what nobody here knows")
+    write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"unknown format")
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
     assert store.resolve_next(LOST.update_id, LOST.key_id) is None
     assert {path.name for path in tmp_path.iterdir()} == {"residual", "residual.next.unreadable"}
-    assert "it is kept as residual.next.unreadable" in caplog.text
+    assert "moved to residual.next.unreadable" in caplog.text
 
 
-@pytest.mark.parametrize("place", [0, 21, 22, 53, 54, 100, -1])
-def test_one_changed_byte_anywhere_refuses_the_residual_and_sets_it_aside(tmp_path: Path, place: int) -> None:
+@pytest.mark.parametrize("offset", [0, 21, 22, 53, 54, 100, -1])
+def test_residual_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(LOST)
     content = bytearray((tmp_path / "residual.next").read_bytes())
-    content[place] ^= 1
+    content[offset] ^= 1
     (tmp_path / "residual.next").write_bytes(content)
     (tmp_path / "residual").write_bytes(content)
     for absent in (store.get(), store.resolve_next(LOST.update_id, LOST.key_id)):

@@ -1,4 +1,4 @@
-"""Content in a file without a name: what was put there, as long as it is open, and nothing of it afterwards."""
+"""Anonymous temporary files: readable while in use, and released afterwards."""
 
 import errno
 import os
@@ -11,7 +11,7 @@ from appliance.storage import temp_files
 from appliance.storage.temp_files import SpooledBuffer, SpoolFile
 
 
-def test_what_is_spooled_is_read_in_parts_and_has_no_name(tmp_path: Path) -> None:
+def test_spooled_buffer_reads_ranges_from_anonymous_file(tmp_path: Path) -> None:
     spooled = SpooledBuffer(tmp_path, b"0123456789")
     assert (spooled.size, spooled.read(0, 10), spooled.read(3, 5), spooled.read(4, 4)) == (
         10,
@@ -26,7 +26,7 @@ def test_what_is_spooled_is_read_in_parts_and_has_no_name(tmp_path: Path) -> Non
     spooled.close()
 
 
-def test_its_space_is_free_again_when_nobody_has_it_any_more(tmp_path: Path) -> None:
+def test_spooled_buffer_closes_file_when_unreferenced(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     spooled = SpooledBuffer(tmp_path, b"content")
     assert len(os.listdir("/proc/self/fd")) == before + 1
@@ -34,7 +34,7 @@ def test_its_space_is_free_again_when_nobody_has_it_any_more(tmp_path: Path) -> 
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_what_came_in_parts_is_there_as_long_as_anybody_has_a_view_of_it(tmp_path: Path) -> None:
+def test_spool_file_content_lives_until_last_view_is_released(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     file = SpoolFile(tmp_path)
     for part in (b"0123", b"", b"456789"):
@@ -49,17 +49,17 @@ def test_what_came_in_parts_is_there_as_long_as_anybody_has_a_view_of_it(tmp_pat
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
-def test_what_the_file_lost_is_told(tmp_path: Path) -> None:
+def test_read_past_end_of_file_raises_state_error(tmp_path: Path) -> None:
     spooled = SpooledBuffer(tmp_path, b"content")
-    with pytest.raises(StateError, match="ends before its content does"):
+    with pytest.raises(StateError, match="unexpected end"):
         spooled.read(0, 8)
 
 
-def test_a_full_disk_and_a_missing_folder_are_told_and_keep_nothing_open(
+def test_full_disk_and_missing_directory_raise_without_leaking_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    with pytest.raises(StateError, match="there is no such file or folder"):
+    with pytest.raises(StateError, match="no such file or directory"):
         SpooledBuffer(tmp_path / "none", b"content")
 
     def full(handle: int, content: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The consensus log on disk: what was promised comes back; torn ends go, damage is refused."""
+"""The write-ahead log: saved state is recovered, torn writes are truncated, and corruption is rejected."""
 
 import errno
 import os
@@ -35,31 +35,31 @@ def content(folder: Path) -> tuple[HardState, list[Entry]]:
         return log.hard_state, list(log.recovered.entries)
 
 
-def test_a_new_folder_is_empty(tmp_path: Path) -> None:
+def test_new_directory_has_empty_log(tmp_path: Path) -> None:
     assert content(tmp_path / "consensus") == (HardState(), [])
     assert (tmp_path / "consensus").stat().st_mode & 0o777 == 0o700
 
 
-def test_what_was_saved_comes_back(tmp_path: Path) -> None:
+def test_saved_state_and_entries_are_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
     assert content(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
     assert content(tmp_path) == (HardState(2, None, commit=1), [entry(1), entry(2), entry(3, 2), entry(4, 2)])
 
 
-def test_a_vote_given_later_in_a_term_comes_back(tmp_path: Path) -> None:
+def test_vote_cast_later_in_term_is_recovered(tmp_path: Path) -> None:
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(3), None, None, [])
         log.save(HardState(3, "node1"), None, None, [])
     assert content(tmp_path)[0] == HardState(3, "node1")
 
 
-def test_a_header_without_its_rest_is_no_frame() -> None:
-    """A block of the file that has not arrived is zeros: a length of 0, and the CRC-32 of nothing."""
+def test_magic_followed_by_zeros_is_not_valid_frame() -> None:
+    """An unwritten block reads as zeros, which look like a length of 0 and the CRC-32 of an empty payload."""
     assert wal.decode_frame(wal.encode_frame(b"")[:4] + bytes(8), 0) == (None, 0)
     assert wal.decode_frame(wal.encode_frame(b""), 0) == (b"", 12)
 
 
-def test_every_cut_of_the_last_write_is_recovered(tmp_path: Path) -> None:
+def test_recovers_from_last_write_torn_at_any_byte(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "log"
     before = path.stat().st_size
@@ -67,7 +67,7 @@ def test_every_cut_of_the_last_write_is_recovered(tmp_path: Path) -> None:
         log.save(HardState(2, None, commit=4), None, 4, [entry(4, 2), entry(5, 2)])
     whole = path.read_bytes()
     for length in range(before, len(whole)):
-        for tail in (b"", bytes(len(whole) - length)):  # a file system may lengthen a file before it fills it
+        for tail in (b"", bytes(len(whole) - length)):  # a file system may extend a file before it writes the data
             path.write_bytes(whole[:length] + tail)
             state, entries = content(tmp_path)
             assert (state.commit, len(entries)) == (1, 4), length
@@ -76,7 +76,7 @@ def test_every_cut_of_the_last_write_is_recovered(tmp_path: Path) -> None:
     assert content(tmp_path)[0].commit == 4
 
 
-def test_pages_of_the_last_write_may_arrive_in_any_order(tmp_path: Path) -> None:
+def test_recovers_from_last_write_with_missing_middle_page(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "log"
     before = path.stat().st_size
@@ -86,15 +86,15 @@ def test_pages_of_the_last_write_may_arrive_in_any_order(tmp_path: Path) -> None
     damaged[before + 20 : before + 40] = bytes(20)
     path.write_bytes(damaged)
     assert len(content(tmp_path)[1]) == 4
-    assert (tmp_path / "log.unreadable").read_bytes() == damaged[before:], "nobody can tell it from a damaged frame"
+    assert (tmp_path / "log.unreadable").read_bytes() == damaged[before:], "kept, since it could also be corruption"
 
 
-def test_frames_of_another_version_are_never_cut_off(tmp_path: Path) -> None:
+def test_frames_from_newer_version_are_never_truncated(tmp_path: Path) -> None:
     fill(tmp_path)
     for name in ("log", "vote"):
         path = tmp_path / name
         whole = path.read_bytes()
-        newer = whole + wal.encode_frame(b"of tomorrow") if name == "log" else whole
+        newer = whole + wal.encode_frame(b"future format") if name == "log" else whole
         place = newer.rindex(b"P2L1")
         path.write_bytes(newer[:place] + b"P2L2" + newer[place + 4 :])
         files = {each: each.read_bytes() for each in tmp_path.iterdir()}
@@ -104,17 +104,17 @@ def test_frames_of_another_version_are_never_cut_off(tmp_path: Path) -> None:
         path.write_bytes(whole)
 
 
-def test_each_opening_writes_the_log_into_a_new_file(tmp_path: Path) -> None:
-    """After an fsync that failed, another fsync of the same file would say that all is well."""
+def test_open_rewrites_log_to_new_file(tmp_path: Path) -> None:
+    """After a failed fsync, another fsync of the same file would falsely report success."""
     fill(tmp_path)
     path = tmp_path / "log"
     before, inode = path.read_bytes(), path.stat().st_ino
-    with path.open("rb"), ConsensusLog(tmp_path):  # open, so that its number is not given to the new one
+    with path.open("rb"), ConsensusLog(tmp_path):  # held open, so that the inode number is not reused
         assert path.read_bytes() == before
         assert path.stat().st_ino != inode
 
 
-def test_damage_in_the_middle_is_refused_at_every_byte(tmp_path: Path) -> None:
+def test_rejects_corruption_at_any_byte_before_last_frame(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "log"
     whole = path.read_bytes()
@@ -123,12 +123,12 @@ def test_damage_in_the_middle_is_refused_at_every_byte(tmp_path: Path) -> None:
         damaged = bytearray(whole)
         damaged[position] ^= 0x5A
         path.write_bytes(damaged)
-        with pytest.raises(StateError, match=r"log is damaged at byte \d+; don't restore an old copy"):
+        with pytest.raises(StateError, match=r"log is corrupt at byte \d+; don't restore an old copy"):
             ConsensusLog(tmp_path)
-        assert path.read_bytes() == bytes(damaged), "a refused file is left as it is"
+        assert path.read_bytes() == bytes(damaged), "a rejected file is left unchanged"
 
 
-def test_a_damaged_or_missing_vote_is_refused(tmp_path: Path) -> None:
+def test_rejects_corrupt_or_missing_vote_file(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "vote"
     whole = path.read_bytes()
@@ -136,14 +136,14 @@ def test_a_damaged_or_missing_vote_is_refused(tmp_path: Path) -> None:
         damaged = bytearray(whole)
         damaged[position] ^= 0x5A
         path.write_bytes(damaged)
-        with pytest.raises(StateError, match="vote is damaged"):
+        with pytest.raises(StateError, match="vote is corrupt"):
             ConsensusLog(tmp_path)
     path.unlink()
-    with pytest.raises(StateError, match="missing or empty beside a log"):
+    with pytest.raises(StateError, match="vote is missing or empty"):
         ConsensusLog(tmp_path)
 
 
-def test_a_vote_older_than_the_log_is_refused(tmp_path: Path) -> None:
+def test_rejects_vote_file_older_than_log(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path / "other") as log:
         log.save(HardState(1, "node0"), None, None, [])
@@ -152,14 +152,14 @@ def test_a_vote_older_than_the_log_is_refused(tmp_path: Path) -> None:
         ConsensusLog(tmp_path)
 
 
-def test_a_second_process_is_refused(tmp_path: Path) -> None:
-    with ConsensusLog(tmp_path), pytest.raises(StateError, match="is used by another process"):
+def test_directory_lock_rejects_second_open(tmp_path: Path) -> None:
+    with ConsensusLog(tmp_path), pytest.raises(StateError, match="in use by another process"):
         ConsensusLog(tmp_path)
     assert content(tmp_path) == (HardState(), [])
 
 
 @pytest.mark.parametrize(("call", "code"), [("write", errno.ENOSPC), ("fdatasync", errno.EIO), ("replace", errno.EIO)])
-def test_after_a_failed_write_nothing_more_is_written(
+def test_log_rejects_all_writes_after_write_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
 ) -> None:
     fill(tmp_path)
@@ -182,7 +182,7 @@ def test_after_a_failed_write_nothing_more_is_written(
     assert entries[:4] == [entry(1), entry(2), entry(3, 2), entry(4, 2)]
 
 
-def test_vote_and_term_are_durable_before_what_is_of_that_term(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_term_and_vote_are_synced_before_entries_of_that_term(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     for name in ("fsync", "fdatasync", "replace"):
         real = getattr(os, name)
@@ -208,13 +208,13 @@ def compaction(index: int, term: int, start: int, *entries: Entry) -> Compaction
 
 
 def kept(folder: Path) -> tuple[int, int, list[Entry]]:
-    """Return what the snapshot covers (0: nothing), where the log begins, and its entries."""
+    """Return the snapshot's index (0 if there is none), the log's start index, and its entries."""
     with ConsensusLog(folder) as log:
         snapshot = log.recovered.snapshot
         return 0 if snapshot is None else snapshot.index, log.recovered.start.index, list(log.recovered.entries)
 
 
-def test_a_log_that_begins_anew_comes_back_with_its_snapshot(tmp_path: Path) -> None:
+def test_compacted_log_is_recovered_with_snapshot(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(2, None, commit=4), compaction(4, 2, 3, entry(4, 2)), None, [])
@@ -225,10 +225,10 @@ def test_a_log_that_begins_anew_comes_back_with_its_snapshot(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("failing", [1, 2])
-def test_a_crash_at_either_replace_of_a_compaction_loses_nothing(
+def test_crash_at_either_rename_during_compaction_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int
 ) -> None:
-    """``snapshot`` is replaced first, then ``log``: in between the old log stands beside the new snapshot."""
+    """``snapshot`` is replaced before ``log``, so a crash in between leaves the old log with the new snapshot."""
     fill(tmp_path)
     real, calls = os.replace, 0
 
@@ -249,8 +249,8 @@ def test_a_crash_at_either_replace_of_a_compaction_loses_nothing(
     assert not list(tmp_path.glob(".*.tmp"))
 
 
-def test_a_snapshot_that_the_log_does_not_reach_replaces_it_for_good(tmp_path: Path) -> None:
-    """What a crash in mid-installation leaves: the old log is not to be appended to."""
+def test_snapshot_ahead_of_log_replaces_log_permanently(tmp_path: Path) -> None:
+    """The state after a crash during snapshot installation. Nothing may be appended to the old log."""
     fill(tmp_path)
     with ConsensusLog(tmp_path / "other") as log:
         log.save(HardState(3), None, None, [])
@@ -263,7 +263,7 @@ def test_a_snapshot_that_the_log_does_not_reach_replaces_it_for_good(tmp_path: P
     assert kept(tmp_path) == (9, 9, [entry(10, 3)])
 
 
-def test_a_damaged_or_missing_part_of_a_compacted_log_is_refused(tmp_path: Path) -> None:
+def test_rejects_corrupt_or_missing_file_after_compaction(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(2, None, commit=4), compaction(4, 2, 3, entry(4, 2)), None, [])
@@ -272,7 +272,7 @@ def test_a_damaged_or_missing_part_of_a_compacted_log_is_refused(tmp_path: Path)
         whole = path.read_bytes()
         for position in range(len(whole)):
             path.write_bytes(whole[:position] + bytes([whole[position] ^ 0x5A]) + whole[position + 1 :])
-            with pytest.raises(StateError, match=rf"{name} is damaged"):
+            with pytest.raises(StateError, match=rf"{name} is corrupt"):
                 ConsensusLog(tmp_path)
         path.unlink()
         with pytest.raises(StateError, match="is missing"):
@@ -288,38 +288,38 @@ _IN_BOTH = membership.Membership({"a": "place"}, {"a": "place"})
 @pytest.mark.parametrize(
     "records",
     [
-        pytest.param([("entry", entry(1, 2)), ("entry", entry(2, 1))], id="terms that fall"),
-        pytest.param([("begins", 4, 2), ("entry", entry(5, 1))], id="a term below that of the entry before"),
+        pytest.param([("entry", entry(1, 2)), ("entry", entry(2, 1))], id="decreasing terms"),
+        pytest.param([("begins", 4, 2), ("entry", entry(5, 1))], id="term below start term"),
         pytest.param(
             [*_ONE_TO_THREE, ("truncate", 3), ("entry", entry(3, 3)), ("entry", entry(4, 2))],
-            id="terms that fall after a truncation",
+            id="decreasing terms after truncation",
         ),
-        pytest.param([("begins", 4, 0)], id="a beginning after an entry of no term"),
-        pytest.param([*_ONE_TO_THREE, ("commit", 4)], id="a commit after the last entry"),
-        pytest.param([*_ONE_TO_THREE, ("commit", 2), ("truncate", 2)], id="committed entries taken back"),
+        pytest.param([("begins", 4, 0)], id="nonzero start index with term 0"),
+        pytest.param([*_ONE_TO_THREE, ("commit", 4)], id="commit index past last entry"),
+        pytest.param([*_ONE_TO_THREE, ("commit", 2), ("truncate", 2)], id="truncation of committed entries"),
     ],
 )
-def test_what_no_node_writes_is_refused_for_all_its_sound_checksums(tmp_path: Path, records: list[object]) -> None:
+def test_rejects_inconsistent_records_with_valid_checksums(tmp_path: Path, records: list[object]) -> None:
     fill(tmp_path)
     (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
-        with pytest.raises(StateError, match=r"log is damaged at byte 0; .* remove this node from the cluster"):
+        with pytest.raises(StateError, match=r"log is corrupt at byte 0; .*p2pfl-node member remove"):
             ConsensusLog(tmp_path)
 
 
 @pytest.mark.parametrize(
     "record",
     [
-        pytest.param(("entry", (5, 2, "a kind of tomorrow", b"", None)), id="a new kind of entry"),
-        pytest.param(("weather", 5), id="a new kind of record"),
-        pytest.param(("entry", Entry(5, 2, "members", b"none")), id="another form of memberships"),
+        pytest.param(("entry", (5, 2, "future kind", b"", None)), id="unknown entry kind"),
+        pytest.param(("weather", 5), id="unknown record type"),
+        pytest.param(("entry", Entry(5, 2, "members", b"none")), id="unknown membership format"),
         pytest.param(
-            ("entry", Entry(5, 2, "members", membership.encode_membership(_IN_BOTH))), id="a node in both parts"
+            ("entry", Entry(5, 2, "members", membership.encode_membership(_IN_BOTH))), id="node is voter and learner"
         ),
     ],
 )
-def test_a_whole_last_record_that_cannot_be_read_is_kept_and_stops_the_start(tmp_path: Path, record: object) -> None:
-    """As after a downgrade: the record was acknowledged, so it must not be cut off like a torn one."""
+def test_intact_but_unknown_last_record_is_preserved_and_prevents_startup(tmp_path: Path, record: object) -> None:
+    """As after a downgrade: the record was acknowledged, so it must not be truncated like a torn write."""
     fill(tmp_path)
     path = tmp_path / "log"
     before = path.stat().st_size
@@ -332,9 +332,9 @@ def test_a_whole_last_record_that_cannot_be_read_is_kept_and_stops_the_start(tmp
 
 
 @pytest.mark.parametrize("name", ["vote", "voters", "snapshot"])
-def test_a_whole_file_that_cannot_be_read_stops_the_start(tmp_path: Path, name: str) -> None:
+def test_intact_file_in_unknown_format_prevents_startup(tmp_path: Path, name: str) -> None:
     fill(tmp_path)
-    (tmp_path / name).write_bytes(wal.encode_frame(msgspec.msgpack.encode(["a form of tomorrow"])))
+    (tmp_path / name).write_bytes(wal.encode_frame(msgspec.msgpack.encode(["future format"])))
     with pytest.raises(StateError, match=rf"can't read the record at byte 0 of .*{name}: if a newer version"):
         ConsensusLog(tmp_path)
 
@@ -342,27 +342,27 @@ def test_a_whole_file_that_cannot_be_read_stops_the_start(tmp_path: Path, name: 
 @pytest.mark.parametrize(
     ("records", "index", "term"),
     [
-        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 2, 2, id="another entry below the last committed"),
-        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 3, 1, id="another entry in the place of the last committed"),
-        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 9, 1, id="later, and of an earlier term than what is committed"),
-        pytest.param([("begins", 4, 2), ("entry", entry(5, 2))], 4, 1, id="another entry where the log begins"),
+        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 2, 2, id="conflict below commit index"),
+        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 3, 1, id="conflict at commit index"),
+        pytest.param([*_ONE_TO_THREE, ("commit", 3)], 9, 1, id="higher index with lower term"),
+        pytest.param([("begins", 4, 2), ("entry", entry(5, 2))], 4, 1, id="conflict at log start"),
     ],
 )
-def test_a_snapshot_that_contradicts_what_is_committed_is_refused(
+def test_rejects_snapshot_conflicting_with_committed_entries(
     tmp_path: Path, records: list[object], index: int, term: int
 ) -> None:
-    """It would take committed entries back: the log can only be discarded as far as it was not committed."""
+    """Such a snapshot would undo committed entries. Only uncommitted entries may be discarded."""
     fill(tmp_path)
     with ConsensusLog(tmp_path / "other") as log:
         log.save(HardState(2), compaction(index, term, index), None, [])
     (tmp_path / "snapshot").write_bytes((tmp_path / "other" / "snapshot").read_bytes())
     (tmp_path / "log").write_bytes(wal.encode_frame(msgspec.msgpack.encode(records)))
     for _ in range(2):
-        with pytest.raises(StateError, match=rf"ends with entry {index} of term {term}, contradicts .*; don't restore"):
+        with pytest.raises(StateError, match=rf"entry {index} of term {term}, conflicts with .*; don't restore"):
             ConsensusLog(tmp_path)
 
 
-def test_a_snapshot_may_replace_what_was_not_committed(tmp_path: Path) -> None:
+def test_snapshot_may_replace_uncommitted_entries(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path / "other") as log:
         log.save(HardState(3), compaction(3, 3, 3), None, [])
@@ -371,7 +371,7 @@ def test_a_snapshot_may_replace_what_was_not_committed(tmp_path: Path) -> None:
     assert kept(tmp_path) == (3, 3, [])
 
 
-def test_a_snapshot_is_durable_before_the_log_begins_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_syncs_snapshot_before_replacing_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(tmp_path)
     calls: list[str] = []
     real_replace, real_fsync = os.replace, os.fsync
@@ -392,7 +392,7 @@ def test_a_snapshot_is_durable_before_the_log_begins_anew(tmp_path: Path, monkey
     assert calls[:6] == ["fsync", "snapshot", "fsync", "fsync", "log", "fsync"]
 
 
-def test_an_append_costs_the_same_in_a_long_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_append_cost_is_independent_of_log_length(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fdatasync", lambda _handle: None)
     with ConsensusLog(tmp_path) as log:
         log.save(HardState(1), None, None, [])
@@ -408,7 +408,7 @@ def test_an_append_costs_the_same_in_a_long_log(tmp_path: Path, monkeypatch: pyt
         assert cost(50_001, 1000) < 5 * early + 0.1
 
 
-def test_a_folder_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
+def test_directory_creation_failure_raises_state_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateError, match="can't open"):
         ConsensusLog(tmp_path / "file" / "consensus")

@@ -1,4 +1,4 @@
-"""The consensus log on disk: votes with their proof, voters, proven marks, and what others have signed come back."""
+"""Recovery of BFT state from the write-ahead log: votes, quorum certificates, voter history and prepared points."""
 
 import errno
 import os
@@ -32,11 +32,11 @@ WIDER = VOTERS.with_learner("d", "d").with_promoted("d")
 ENTRIES = (Entry(1, 1, "leads", b"a"), Entry(2, 1, "data", b"two"), Entry(3, 1, "data", b"three"))
 MARKS = tuple(accumulate(ENTRIES, next_point, initial=GENESIS))
 NEXT = Entry(3, 2, "leads", b"b")
-"""Of a later leader, in the place of an entry that was proven and not committed."""
+"""An entry from a later leader that overwrites a prepared but uncommitted entry."""
 
 
 def signed(claim: Vote) -> QuorumCertificate:
-    """Return a claim with the signatures of a and b."""
+    """Return a quorum certificate for the vote, signed by a and b."""
     return QuorumCertificate(claim, {name: VirtualKeys(name).sign(encode_vote(claim)) for name in "ab"})
 
 
@@ -65,7 +65,7 @@ def fill(folder: Path) -> None:
 
 
 def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
-    """Return what a node begins with, once it can."""
+    """Return the recovered state, after checking that Raft can start from it."""
     with ConsensusLog(folder) as log:
         Raft(
             node="a",
@@ -80,7 +80,7 @@ def opened(folder: Path) -> tuple[HardState, LogPoint, list[Entry]]:
         return log.hard_state, log.recovered.start, list(log.recovered.entries)
 
 
-def test_all_of_it_comes_back(tmp_path: Path) -> None:
+def test_full_bft_state_is_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
@@ -90,7 +90,7 @@ def test_all_of_it_comes_back(tmp_path: Path) -> None:
     assert opened(tmp_path) == expected
 
 
-def test_a_proof_alone_comes_back(tmp_path: Path) -> None:
+def test_certificate_saved_without_other_changes_is_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
     proven = replace(FORMER, proof=STATE.proof, entries=ENTRIES)
     with ConsensusLog(tmp_path) as log:
@@ -98,8 +98,8 @@ def test_a_proof_alone_comes_back(tmp_path: Path) -> None:
     assert opened(tmp_path)[0] == proven
 
 
-@pytest.mark.parametrize("state", [STATE, None], ids=["with another state", "with the same state"])
-def test_all_of_it_comes_back_after_a_compaction(tmp_path: Path, state: HardState | None) -> None:
+@pytest.mark.parametrize("state", [STATE, None], ids=["with hard state", "without hard state"])
+def test_full_bft_state_is_recovered_after_compaction(tmp_path: Path, state: HardState | None) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
@@ -108,8 +108,8 @@ def test_all_of_it_comes_back_after_a_compaction(tmp_path: Path, state: HardStat
         assert opened(tmp_path) == (STATE, MARKS[2], [NEXT])
 
 
-def test_a_proof_outlives_the_log_that_a_snapshot_replaces(tmp_path: Path) -> None:
-    """What a crash leaves while a leader's snapshot is installed."""
+def test_certificate_survives_log_replacement_by_snapshot(tmp_path: Path) -> None:
+    """The state after a crash during the installation of a leader's snapshot."""
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
@@ -119,8 +119,8 @@ def test_a_proof_outlives_the_log_that_a_snapshot_replaces(tmp_path: Path) -> No
         assert opened(tmp_path) == (replace(STATE, commit=9), later.point, [])
 
 
-def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_path: Path) -> None:
-    """Vote and voters are durable by then. Nobody was told of the rest."""
+def test_torn_last_write_recovers_previous_certificate_state(tmp_path: Path) -> None:
+    """The vote and the voter history are already durable. The rest has not been acknowledged to anyone."""
     fill(tmp_path)
     path = tmp_path / "log"
     before = path.stat().st_size
@@ -136,7 +136,7 @@ def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("failing", "left"),
+    ("failing", "remaining"),
     [
         pytest.param(1, FORMER, id="vote"),
         pytest.param(2, replace(STATE, commit=0, proof=None, entries=(), roll=FORMER.roll, signed={}), id="voters"),
@@ -144,10 +144,10 @@ def test_a_crash_in_the_middle_of_the_last_write_leaves_the_proof_before(tmp_pat
         pytest.param(4, replace(STATE, commit=2, proof=None, entries=(), signed={}), id="log"),
     ],
 )
-def test_a_crash_leaves_what_was_promised_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int, left: HardState
+def test_crash_between_file_replacements_keeps_earlier_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int, remaining: HardState
 ) -> None:
-    """Each file is replaced as a whole, in this order."""
+    """Each file is replaced atomically, in this order."""
     fill(tmp_path)
     real, targets = os.replace, []
 
@@ -163,20 +163,20 @@ def test_a_crash_leaves_what_was_promised_first(
             log.save(STATE, Compaction(SNAPSHOT, MARKS[2], (NEXT,)), None, ())
         monkeypatch.undo()
     assert targets == ["vote", "voters", "snapshot", "log"][:failing]
-    assert opened(tmp_path) == (left, GENESIS, [*ENTRIES])
+    assert opened(tmp_path) == (remaining, GENESIS, [*ENTRIES])
 
 
-def test_damaged_voters_are_refused(tmp_path: Path) -> None:
+def test_rejects_corrupt_voters_file(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "voters"
     whole = path.read_bytes()
     for position in range(len(whole)):
         path.write_bytes(whole[:position] + bytes([whole[position] ^ 0x5A]) + whole[position + 1 :])
-        with pytest.raises(StateError, match="voters is damaged"):
+        with pytest.raises(StateError, match="voters is corrupt"):
             ConsensusLog(tmp_path)
 
 
-def test_missing_voters_are_refused_beside_a_proof(tmp_path: Path) -> None:
+def test_rejects_missing_voters_file_when_log_has_certificate(tmp_path: Path) -> None:
     fill(tmp_path)
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
@@ -185,17 +185,17 @@ def test_missing_voters_are_refused_beside_a_proof(tmp_path: Path) -> None:
         ConsensusLog(tmp_path)
 
 
-def test_a_proven_mark_whose_entries_do_not_follow_is_refused(tmp_path: Path) -> None:
+def test_rejects_prepared_point_with_non_contiguous_entries(tmp_path: Path) -> None:
     fill(tmp_path)
     far = Entry(9, 1, "data", b"")
     proof = signed(Vote("held", VOTERS.key, LogPoint(1, 9, bytes(32))))
     with (tmp_path / "log").open("ab") as file:
         file.write(wal.encode_frame(msgspec.msgpack.encode([("proven", proof, [far])])))
-    with pytest.raises(StateError, match="log is damaged"):
+    with pytest.raises(StateError, match="log is corrupt"):
         ConsensusLog(tmp_path)
 
 
-# --- what version 0.1 has stored --------------------------------------------------------------------------------------
+# --- logs written by version 0.1 --------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -207,7 +207,9 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("node", NODES)
 @pytest.mark.parametrize("cluster", ["clean", "killed"])
-def test_a_log_of_version_0_1_opens_and_goes_on(stored: Path, tmp_path: Path, cluster: str, node: str) -> None:
+def test_log_from_version_0_1_opens_and_accepts_new_entries(
+    stored: Path, tmp_path: Path, cluster: str, node: str
+) -> None:
     shutil.copytree(stored / cluster / node / "state/consensus", tmp_path, dirs_exist_ok=True)
     state, start, entries = opened(tmp_path)
     assert state == HardState(state.term, state.voted_for, commit=state.commit)

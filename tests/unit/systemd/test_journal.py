@@ -1,4 +1,4 @@
-"""The journal's own protocol over a real datagram socket: fields, priorities, line ends, bounds."""
+"""The native journal protocol over a real datagram socket: fields, priorities, newlines and size limits."""
 
 import contextlib
 import logging
@@ -29,7 +29,7 @@ def handler(journal: socket.socket, tmp_path: Path) -> Iterator[JournalHandler]:
 
 
 def parse(entry: bytes) -> dict[str, str]:
-    """Read an entry as the protocol's page says, both forms of a field."""
+    """Parse an entry of the native journal protocol, with both text and length-prefixed fields."""
     fields = {}
     while entry:
         line, _, entry = entry.partition(b"\n")
@@ -37,7 +37,7 @@ def parse(entry: bytes) -> dict[str, str]:
         if not equals:
             (length,) = struct.unpack("<Q", entry[:8])
             value, entry = entry[8 : 8 + length], entry[8 + length :]
-            assert entry[:1] == b"\n", "a value with a length ends with a line end"
+            assert entry[:1] == b"\n", "a length-prefixed value ends with a newline"
             entry = entry[1:]
         fields[name.decode()] = value.decode()
     return fields
@@ -48,9 +48,7 @@ def _sent(handler: JournalHandler, journal: socket.socket, **record: object) -> 
     return parse(journal.recv(1 << 20))
 
 
-def test_an_entry_says_what_the_node_does_and_what_the_line_is_about(
-    handler: JournalHandler, journal: socket.socket
-) -> None:
+def test_entry_has_node_context_and_record_fields(handler: JournalHandler, journal: socket.socket) -> None:
     handler.context = lambda: {"node": "node1", "role": "leader", "term": 5, "round": 12}
     entry = _sent(handler, journal, msg="%s is down", args=("node3",), levelno=logging.WARNING, peer="node3", round=11)
     assert entry == {
@@ -66,8 +64,8 @@ def test_an_entry_says_what_the_node_does_and_what_the_line_is_about(
     }
 
 
-def test_a_line_end_in_a_value_makes_no_field_of_its_own(handler: JournalHandler, journal: socket.socket) -> None:
-    """Whatever a peer writes into a reason, the journal's fields are this node's."""
+def test_newline_in_value_cannot_inject_field(handler: JournalHandler, journal: socket.socket) -> None:
+    """Text from a peer cannot forge journal fields."""
     entry = _sent(handler, journal, msg="one\nPRIORITY=0\ntwo", peer="node3\nP2PFL_TERM=9")
     assert entry["MESSAGE"] == r"one\nPRIORITY=0\ntwo"
     assert entry["PRIORITY"] == "6"
@@ -75,12 +73,12 @@ def test_a_line_end_in_a_value_makes_no_field_of_its_own(handler: JournalHandler
     assert "P2PFL_TERM" not in entry
 
 
-def test_control_codes_of_others_are_only_seen(handler: JournalHandler, journal: socket.socket) -> None:
-    """journalctl hides a line that has any."""
+def test_control_characters_are_escaped(handler: JournalHandler, journal: socket.socket) -> None:
+    """journalctl hides messages that contain control characters."""
     assert _sent(handler, journal, msg="%s", args=("back: \x1b[2Jgone",))["MESSAGE"] == r"back: \x1b[2Jgone"
 
 
-def test_a_traceback_is_in_the_entry_of_its_event(handler: JournalHandler, journal: socket.socket) -> None:
+def test_traceback_is_in_same_entry_as_message(handler: JournalHandler, journal: socket.socket) -> None:
     try:
         raise ValueError("broken")
     except ValueError as error:
@@ -89,12 +87,12 @@ def test_a_traceback_is_in_the_entry_of_its_event(handler: JournalHandler, journ
     assert entry["MESSAGE"].endswith("ValueError: broken")
 
 
-def test_a_long_text_is_cut(handler: JournalHandler, journal: socket.socket) -> None:
+def test_long_message_is_truncated(handler: JournalHandler, journal: socket.socket) -> None:
     text = _sent(handler, journal, msg="é" * MESSAGE_LIMIT)["MESSAGE"]
     assert text == "é" * (MESSAGE_LIMIT // 2) + " ..."
 
 
-def test_nobody_waits_for_a_journal_that_does_not_read_and_it_hears_what_it_missed(
+def test_busy_journal_does_not_block_and_dropped_lines_are_reported(
     handler: JournalHandler, journal: socket.socket
 ) -> None:
     journal.setblocking(False)
@@ -103,10 +101,10 @@ def test_nobody_waits_for_a_journal_that_does_not_read_and_it_hears_what_it_miss
         handler.handle(logging.makeLogRecord({"msg": f"line {number}"}))
     read = _read_all(journal)
     assert read == [f"line {number}" for number in range(len(read))]
-    assert len(read) < sent, "its queue was full"
+    assert len(read) < sent, "the socket's queue must overflow"
     for text in ("later", "last"):
         handler.handle(logging.makeLogRecord({"msg": text}))
-    lost = f"{sent - len(read)} lines of this log did not reach the journal: it was busy, or away"
+    lost = f"dropped {sent - len(read)} log lines: the journal was busy or unavailable"
     assert _read_all(journal) == [lost, "later", "last"]
 
 
@@ -118,9 +116,7 @@ def _read_all(journal: socket.socket) -> list[str]:
     return read
 
 
-def test_a_journal_that_was_started_again_gets_the_next_line(
-    handler: JournalHandler, journal: socket.socket, tmp_path: Path
-) -> None:
+def test_handler_resumes_after_journal_restart(handler: JournalHandler, journal: socket.socket, tmp_path: Path) -> None:
     assert _sent(handler, journal, msg="before")["MESSAGE"] == "before"
     journal.close()
     (tmp_path / "socket").unlink()
@@ -129,9 +125,9 @@ def test_a_journal_that_was_started_again_gets_the_next_line(
         another.bind(str(tmp_path / "socket"))
         another.setblocking(False)
         handler.handle(logging.makeLogRecord({"msg": "after"}))
-        assert _read_all(another) == ["1 line of this log did not reach the journal: it was busy, or away", "after"]
+        assert _read_all(another) == ["dropped 1 log line: the journal was busy or unavailable", "after"]
 
 
-def test_without_a_journal_it_is_said(tmp_path: Path) -> None:
+def test_missing_journal_socket_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         JournalHandler(tmp_path / "none")

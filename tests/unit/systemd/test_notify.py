@@ -1,4 +1,4 @@
-"""sd_notify(3) over a real datagram socket, and silence without systemd."""
+"""sd_notify(3) over a real datagram socket. Without systemd, notifications are no-ops."""
 
 import socket
 from collections.abc import Iterator
@@ -22,13 +22,13 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.
 
 
 def _heard(systemd: socket.socket) -> list[str]:
-    """Return all that was sent: a datagram on a Unix socket is there as soon as it is sent."""
-    heard = []
+    """Return all datagrams sent so far. On a Unix socket they can be read as soon as they are sent."""
+    received = []
     try:
         while True:
-            heard.append(systemd.recv(4096).decode())
+            received.append(systemd.recv(4096).decode())
     except BlockingIOError:
-        return heard
+        return received
 
 
 def _close(notifier: Notifier) -> None:
@@ -36,7 +36,7 @@ def _close(notifier: Notifier) -> None:
     notifier._notifier.socket.close()
 
 
-def test_systemd_is_told_of_each_state(systemd: socket.socket) -> None:
+def test_notifies_ready_watchdog_and_stopping(systemd: socket.socket) -> None:
     notifier = Notifier()
     notifier.ready()
     notifier.ping_watchdog()
@@ -45,7 +45,7 @@ def test_systemd_is_told_of_each_state(systemd: socket.socket) -> None:
     _close(notifier)
 
 
-def test_a_status_is_sent_when_it_changed(systemd: socket.socket) -> None:
+def test_status_is_sent_only_on_change(systemd: socket.socket) -> None:
     notifier = Notifier()
     for line in ("follower", "follower", "leader", "leader", "follower"):
         notifier.status(line)
@@ -54,7 +54,7 @@ def test_a_status_is_sent_when_it_changed(systemd: socket.socket) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "heard"),
+    ("line", "received"),
     [
         ("the disk of /data/Łódź is full", "the disk of /data/Łódź is full"),
         ("it says\nSTOPPING=1\x1b[2J", r"it says\nSTOPPING=1\x1b[2J"),
@@ -62,15 +62,15 @@ def test_a_status_is_sent_when_it_changed(systemd: socket.socket) -> None:
         ("日" * 5000, "日" * (MAX_STATUS_CHARS - len("STATUS="))),
     ],
 )
-def test_whatever_a_status_quotes_is_shown(systemd: socket.socket, line: str, heard: str) -> None:
+def test_status_is_escaped_and_truncated(systemd: socket.socket, line: str, received: str) -> None:
     notifier = Notifier()
     notifier.status("before")
     notifier.status(line)
-    assert _heard(systemd) == ["STATUS=before", f"STATUS={heard}"]
+    assert _heard(systemd) == ["STATUS=before", f"STATUS={received}"]
     _close(notifier)
 
 
-def test_a_status_that_systemd_did_not_take_is_sent_again(systemd: socket.socket) -> None:
+def test_dropped_status_is_resent(systemd: socket.socket) -> None:
     notifier = Notifier()
     notifier.ready()
     for _ in range(1000):
@@ -83,7 +83,7 @@ def test_a_status_that_systemd_did_not_take_is_sent_again(systemd: socket.socket
 
 
 @pytest.mark.parametrize(("allowed_us", "ping_s"), [("30000000", 10.0), ("", None), ("soon", None)])
-def test_the_watchdog_is_pinged_three_times_as_often_as_needed(
+def test_watchdog_interval_is_one_third_of_timeout(
     systemd: socket.socket, monkeypatch: pytest.MonkeyPatch, allowed_us: str, ping_s: float | None
 ) -> None:
     monkeypatch.setenv("WATCHDOG_USEC", allowed_us)
@@ -92,7 +92,7 @@ def test_the_watchdog_is_pinged_three_times_as_often_as_needed(
     _close(notifier)
 
 
-def test_without_systemd_nothing_is_sent_and_nothing_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notifications_are_no_ops_without_systemd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     notifier = Notifier()
     notifier.ready()
@@ -101,7 +101,7 @@ def test_without_systemd_nothing_is_sent_and_nothing_fails(monkeypatch: pytest.M
     notifier.stopping()
 
 
-def test_nobody_waits_for_a_systemd_that_does_not_read(systemd: socket.socket) -> None:
+def test_notifier_does_not_block_when_systemd_does_not_read(systemd: socket.socket) -> None:
     notifier = Notifier()
     notifier.ready()
     for _ in range(1000):
