@@ -1,1 +1,1 @@
-"""The core, broken on purpose in many ways: the simulator or a test must catch each. ``python -m tests.mutations``."""
+"""Mutation tests: a simulator or a test must catch each injected fault. Run ``python -m tests.mutations``."""

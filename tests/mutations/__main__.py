@@ -1,7 +1,7 @@
-"""Break a copy of the code in each way of the catalogue, and see that something notices. Fails if nothing does.
+"""Apply each mutation to a copy of the code, and check that a test or a simulator catches it.
 
 ``python -m tests.mutations [--only NAME] [--seeds N]`` prints a table (Markdown), and exits with 1 if one survives.
-With ``--fit`` it only says which entries don't fit the code any more: seconds, not minutes.
+With ``--fit`` it only lists the entries that do not match the code, which takes seconds.
 """
 
 import argparse
@@ -27,21 +27,21 @@ WORKERS = 2
 
 
 @contextmanager
-def copied() -> Iterator[Path]:
-    """A copy of the code, gone afterwards."""
-    with tempfile.TemporaryDirectory(prefix="mutation-") as folder:
+def source_copy() -> Iterator[Path]:
+    """Yield a temporary copy of the code."""
+    with tempfile.TemporaryDirectory(prefix="mutation-") as directory:
         for part in PARTS:
             if (ROOT / part).is_dir():
-                shutil.copytree(ROOT / part, Path(folder) / part, ignore=shutil.ignore_patterns("__pycache__"))
+                shutil.copytree(ROOT / part, Path(directory) / part, ignore=shutil.ignore_patterns("__pycache__"))
             else:
-                shutil.copy(ROOT / part, folder)
-        yield Path(folder)
+                shutil.copy(ROOT / part, directory)
+        yield Path(directory)
 
 
-def examine(mutation: Mutation, checks: Checks) -> tuple[Caught | None, float]:
-    """Return what caught a mutation, if anything did, and the seconds that it took."""
+def run_mutation(mutation: Mutation, checks: Checks) -> tuple[Caught | None, float]:
+    """Return the failure that caught the mutation, if any, and the elapsed seconds."""
     start = time.perf_counter()
-    with copied() as root:
+    with source_copy() as root:
         mutation.apply(root)
         for check in checks_for(mutation.file):
             caught = checks.run(check, root)
@@ -50,38 +50,38 @@ def examine(mutation: Mutation, checks: Checks) -> tuple[Caught | None, float]:
     return caught, time.perf_counter() - start
 
 
-def misfits() -> list[str]:
-    """Return what is wrong with the catalogue itself: each entry must change one place, and leave code behind."""
+def validate_catalogue() -> list[str]:
+    """Return the catalogue's errors. Each entry must be unique, match exactly once, and compile."""
     names = Counter(mutation.name for mutation in MUTATIONS)
     changes = Counter((mutation.file, mutation.old, mutation.new) for mutation in MUTATIONS)
-    wrong = [f"{name}: there are two of this name" for name, count in names.items() if count > 1]
-    wrong += [
+    errors = [f"{name}: duplicate name" for name, count in names.items() if count > 1]
+    errors += [
         f"{file}: two entries change the same text: {old}" for (file, old, _), count in changes.items() if count > 1
     ]
     for mutation in MUTATIONS:
         try:
-            compile(mutation.broken(ROOT), mutation.file, "exec")
+            compile(mutation.mutated_source(ROOT), mutation.file, "exec")
         except (OSError, SyntaxError, ValueError) as error:
-            wrong.append(str(error))
-    return wrong
+            errors.append(str(error))
+    return errors
 
 
-def unbroken(wanted: list[Mutation], checks: Checks) -> list[str]:
-    """Return which checks fail on the code as it is: they would catch everything, and say nothing."""
-    with copied() as root:
-        all_checks = dict.fromkeys(check for mutation in wanted for check in checks_for(mutation.file))
+def baseline_failures(selected: list[Mutation], checks: Checks) -> list[str]:
+    """Return the checks that fail on the unmodified code, and so would catch every mutant."""
+    with source_copy() as root:
+        all_checks = dict.fromkeys(check for mutation in selected for check in checks_for(mutation.file))
         failed = [checks.run(check, root) for check in all_checks]
     return [f"{caught.by}: {caught.how}" for caught in failed if caught is not None]
 
 
-def tell(wanted: list[Mutation], checks: Checks) -> list[Mutation]:
-    """Examine mutations, print the table as it grows, and return those that nothing caught."""
+def run_mutations(selected: list[Mutation], checks: Checks) -> list[Mutation]:
+    """Run the mutations, print a table row for each, and return the survivors."""
     print("| mutation | file | caught by | how | s |\n|---|---|---|---|---|", flush=True)
     survivors: list[Mutation] = []
     pool = ThreadPoolExecutor(WORKERS)
     try:
-        examined = pool.map(lambda mutation: examine(mutation, checks), wanted)
-        for mutation, (caught, seconds) in zip(wanted, examined, strict=True):
+        results = pool.map(lambda mutation: run_mutation(mutation, checks), selected)
+        for mutation, (caught, seconds) in zip(selected, results, strict=True):
             by, how = ("NOTHING", mutation.why) if caught is None else (caught.by, caught.how)
             file = mutation.file.removeprefix("appliance/")
             print(f"| {mutation.name} | {file} | {by} | {how.replace('|', '/')[:140]} | {seconds:.0f} |", flush=True)
@@ -92,34 +92,34 @@ def tell(wanted: list[Mutation], checks: Checks) -> list[Mutation]:
 
 
 def main() -> int:
-    """Print the table."""
+    """Run the selected mutations, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", help="those whose name or file contains this")
+    parser.add_argument("--only", help="run only mutations whose name or file contains this")
     parser.add_argument(
-        "--seeds", type=int, default=2000, help="histories for each (default: 2000), and a tenth of that with liars"
+        "--seeds", type=int, default=2000, help="seeds per mutation (default: 2000); a tenth with Byzantine nodes"
     )
     parser.add_argument("--fit", action="store_true", help="only check that each entry fits the code")
     options = parser.parse_args()
-    if wrong := misfits():
-        print("the catalogue doesn't fit the code:", *wrong, sep="\n", file=sys.stderr)
+    if errors := validate_catalogue():
+        print("the catalogue doesn't fit the code:", *errors, sep="\n", file=sys.stderr)
         return 2
     if options.fit:
         return 0
-    wanted = [m for m in MUTATIONS if options.only is None or options.only in m.name or options.only in m.file]
-    if not wanted:
+    selected = [m for m in MUTATIONS if options.only is None or options.only in m.name or options.only in m.file]
+    if not selected:
         parser.error(f"no mutation is called {options.only}")
     os.nice(5)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     checks = Checks(options.seeds)
     try:
-        if broken := unbroken(wanted, checks):
-            print("the checks fail on the code as it is:", *broken, sep="\n", file=sys.stderr)
+        if failures := baseline_failures(selected, checks):
+            print("the checks fail on the unmodified code:", *failures, sep="\n", file=sys.stderr)
             return 2
-        survivors = tell(wanted, checks)
+        survivors = run_mutations(selected, checks)
     except BaseException:
         checks.stop()
         raise
-    print(f"\n{len(wanted)} mutations, {len(survivors)} of them not caught", flush=True)
+    print(f"\n{len(selected)} mutations, {len(survivors)} of them not caught", flush=True)
     return 1 if survivors else 0
 
 

@@ -1,10 +1,10 @@
-"""All mutations."""
+"""The catalogue of all mutations."""
 
 from tests.mutations.elections import ELECTIONS
-from tests.mutations.log_rollback import LOSSES
+from tests.mutations.log_rollback import LOG_ROLLBACK
 from tests.mutations.members import MEMBERS
 from tests.mutations.replication import REPLICATION
-from tests.mutations.secagg import SUMS
+from tests.mutations.secagg import SECAGG
 from tests.mutations.secrecy import SECRECY
 from tests.mutations.signatures import SIGNATURES
 
@@ -13,7 +13,7 @@ MUTATIONS = (
     *SIGNATURES,
     *REPLICATION,
     *MEMBERS,
-    *LOSSES,
+    *LOG_ROLLBACK,
     *SECRECY,
-    *SUMS,
+    *SECAGG,
 )

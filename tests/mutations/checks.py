@@ -1,4 +1,4 @@
-"""The checks that a mutation has to pass in order to survive, each in a process of its own."""
+"""The checks that run against each mutant, each in its own process."""
 
 import contextlib
 import os
@@ -10,21 +10,21 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PYTEST = ("pytest", "-q", "-x", "-p", "no:cacheprovider", "--timeout", "60")
-_SIMULATORS = {"simulator": ("chaos", 1), "liars": ("liars", 10)}
-"""The module of each, and how much longer than the quickest one's a history takes."""
+_SIMULATORS = {"simulator": ("chaos", 1), "byzantine": ("byzantine", 10)}
+"""Each simulator's module, and the relative cost of one seed."""
 
-_SECONDS_A_SEED = 0.2
-_SECONDS_AT_LEAST = 180.0
+_TIMEOUT_PER_SEED_S = 0.2
+_BASE_TIMEOUT_S = 180.0
 _MEMORY_KIB = 4 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
 class Caught:
-    """How a check failed.
+    """The failure of a check.
 
     Attributes:
-        by: ``simulator``, ``liars`` (the simulator with members that lie), or the folder of the tests.
-        how: the seed and the broken promise, or the test's name.
+        by: ``simulator``, ``byzantine`` (the simulator with Byzantine members), or the test directory.
+        how: the seed and the violated invariant, or the test's name.
     """
 
     by: str
@@ -32,13 +32,13 @@ class Caught:
 
 
 def checks_for(file: str) -> tuple[str, ...]:
-    """Return what to run for a broken file, the quickest to the point first."""
+    """Return the checks for a mutated file, those most likely to fail quickly first."""
     if file.startswith("appliance/raft/") or file == "appliance/common/quorum.py":
         return ("tests/unit/raft", *_SIMULATORS)
     package = file.split("/")[1]
     if package == "exchange" and file.endswith(("/aggregator.py", "/participant.py")):
         return ("tests/scenarios", "tests/unit/rounds")
-    if file.endswith("/cohort_validation.py"):  # a whole core says what follows from its log
+    if file.endswith("/cohort_validation.py"):  # tested through NodeCore, which supplies the log's state
         return ("tests/unit/node",)
     if package == "rounds":
         return ("tests/scenarios", "tests/unit/rounds", "tests/unit/node")
@@ -46,7 +46,7 @@ def checks_for(file: str) -> tuple[str, ...]:
 
 
 class Checks:
-    """Runs checks on copies of the code, and ends what it began."""
+    """Runs checks on copies of the code, and kills the processes that it started."""
 
     def __init__(self, seeds: int) -> None:
         self._seeds = seeds
@@ -54,13 +54,13 @@ class Checks:
         self._stopped = False
 
     def run(self, check: str, root: Path) -> Caught | None:
-        """Run one check on the copy under ``root``; None if it found nothing."""
+        """Run one check on the copy under ``root``; return None if it passes."""
         if self._stopped:
             return None
         command = (sys.executable, "-m", *(self._simulator(check) if check in _SIMULATORS else (*PYTEST, check)))
-        limit = _SECONDS_AT_LEAST + _SECONDS_A_SEED * self._seeds
+        limit = _BASE_TIMEOUT_S + _TIMEOUT_PER_SEED_S * self._seeds
         process = subprocess.Popen(
-            # What a mutation lets grow without end must not take the machine with it.
+            # A mutant with unbounded memory growth must not exhaust the machine.
             ("/bin/sh", "-c", f'ulimit -v {_MEMORY_KIB}; exec "$@"', "sh", *command),
             cwd=root,
             env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"},
@@ -73,41 +73,41 @@ class Checks:
         try:
             output, _ = process.communicate(timeout=limit)
         except subprocess.TimeoutExpired:
-            return Caught(check, f"no end within {limit:.0f} s")
+            return Caught(check, f"timed out after {limit:.0f} s")
         finally:
-            _end(process.pid)  # the simulator has processes of its own
+            _kill_group(process.pid)  # the simulator has child processes
             process.wait()
             self._running.discard(process.pid)
         if process.returncode == 0:
             return None
-        return Caught(check, _simulated(output) if check in _SIMULATORS else _tested(output))
+        return Caught(check, _summarize_simulator(output) if check in _SIMULATORS else _summarize_pytest(output))
 
     def _simulator(self, check: str) -> tuple[str, ...]:
         name, cost = _SIMULATORS[check]
         return f"tests.simulation.raft.{name}", "--seeds", str(max(1, self._seeds // cost))
 
     def stop(self) -> None:
-        """End all that runs, and begin nothing more."""
+        """Kill the running checks, and start no more."""
         self._stopped = True
         for group in list(self._running):
-            _end(group)
+            _kill_group(group)
 
 
-def _end(group: int) -> None:
+def _kill_group(group: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(group, signal.SIGKILL)
 
 
-def _simulated(output: str) -> str:
-    """Return the seed and the sentence from what the simulator says when it fails."""
+def _summarize_simulator(output: str) -> str:
+    """Return the seed and the error message from a failed simulator's output."""
     seed = re.search(r"--seed (\d+)\s*$", output)
-    sentences = [line for line in output.splitlines() if line and not re.fullmatch(r"\d+ of \d+ seeds hold", line)]
+    lines = [line for line in output.splitlines() if line and not re.fullmatch(r"\d+ of \d+ seeds hold", line)]
     if seed is None:
-        return (sentences or ["it ended"])[-1]
-    return f"seed {seed[1]}: {sentences[0]}"
+        return (lines or ["no output"])[-1]
+    return f"seed {seed[1]}: {lines[0]}"
 
 
-def _tested(output: str) -> str:
+def _summarize_pytest(output: str) -> str:
     """Return the name of the first test that failed."""
     name = re.search(r"^(?:FAILED|ERROR) \S+?([^/\s]+?)(?: - .*)?$", output, re.MULTILINE)
     return output.strip().splitlines()[-1] if name is None else name[1]

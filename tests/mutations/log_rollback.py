@@ -1,66 +1,67 @@
-"""Logs that went back."""
+"""Mutations of the handling of amnesia faults."""
 
-from tests.mutations.elections import LEADERSHIP, ROLES, TALLY
+from tests.mutations.elections import ELECTION, LEADER, ROLES
 from tests.mutations.mutation import Mutation
 
-EVIDENCE = "appliance/raft/certified_state.py"
-MEMORY = "appliance/raft/fault_detection.py"
+CERTIFIED_STATE = "appliance/raft/certified_state.py"
+FAULT_DETECTION = "appliance/raft/fault_detection.py"
 
-LOSSES = (
+LOG_ROLLBACK = (
     Mutation(
-        "a vote counts though the voter forgot what it signed",
+        "amnesiac vote counted as intact",
         ROLES,
-        "forgetful = not self._evidence.memory.is_sound(sender, reply.proven)",
-        "forgetful = False",
-        "a leader is elected that lacks committed entries",
+        "amnesiac = not self._certified.amnesia_detector.is_intact(sender, reply.proven)",
+        "amnesiac = False",
+        "a leader that lacks committed entries is elected",
     ),
     Mutation(
-        "any number of forgetful voters counts",
-        TALLY,
-        "is_enough = sound + min(len(self._forgetful), self._membership.liars) >= needed",
-        "is_enough = len(self.granted) >= needed",
-        "a leader is elected by more voters that may have lost something than the cluster bears liars",
+        "any number of amnesiac votes counted",
+        ELECTION,
+        "has_quorum = intact + min(len(self._amnesiac), self._membership.max_faulty) >= quorum",
+        "has_quorum = len(self.granted) >= quorum",
+        "a leader is elected by more than f voters that may have lost entries",
     ),
     Mutation(
-        "forgetful voters are never enough",
-        TALLY,
-        "if is_enough or (len(self.granted) == members and len(self._forgetful) < needed):",
-        "if is_enough:",
-        "two nodes never get over the loss of one log",
+        "amnesiac votes never suffice",
+        ELECTION,
+        "if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):",
+        "if has_quorum:",
+        "a two-node cluster never recovers from the loss of one log",
     ),
     Mutation(
-        "a quorum of forgetful voters is enough",
-        TALLY,
-        "if is_enough or (len(self.granted) == members and len(self._forgetful) < needed):",
-        "if is_enough or len(self.granted) == members:",
-        "of three nodes one leads by the votes of two that may have lost what only they held",
+        "quorum of amnesiac votes suffices",
+        ELECTION,
+        "if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):",
+        "if has_quorum or len(self.granted) == num_voters:",
+        "of three nodes, one is elected by two that may have lost entries that only they had",
     ),
     Mutation(
-        "a log that went back passes for whole",
-        LEADERSHIP,
-        "            follower.match = min(follower.match, follower.next - 1)  # its log may have gone back\n",
+        "match index never decreases",
+        LEADER,
+        "            follower.match = min(follower.match, follower.next - 1)  # it may have lost entries\n",
         "",
-        "a member is asked to lead that has lost its log, or is counted for a change of the members",
+        "a member that lost its log becomes the transferee, or counts for a membership change",
     ),
     Mutation(
-        "who has signed is forgotten on restart",
-        EVIDENCE,
-        "self.memory = Memory(state.signed)",
-        "self.memory = Memory({})",
-        "whoever comes back takes a forgetful voter for a sound one",
+        "high-water marks lost on restart",
+        CERTIFIED_STATE,
+        "AmnesiaDetector(state.signed)",
+        "AmnesiaDetector({})",
+        "a restarted node treats an amnesiac voter as intact",
     ),
     Mutation(
-        "a node that was removed is remembered",
-        MEMORY,
-        "        self.high_water_marks = {node: prepared for node, prepared in self.high_water_marks.items() if node in members}\n",
-        "",
-        "a node that is added again passes for one whose log went back",
+        "high-water mark of a removed node kept",
+        FAULT_DETECTION,
+        "self.high_water_marks = {node: prepared for node, prepared in "
+        "self.high_water_marks.items() if node in members}",
+        "pass",
+        "a node that is added again is reported as amnesiac",
     ),
     Mutation(
-        "a lost log is not told",
-        MEMORY,
-        "            self._suspects[node] = self.high_water_marks[node], ping.prepared\n",
-        "            pass\n",
-        "nobody mends a node that was restored from an old copy",
+        "amnesia fault not reported",
+        FAULT_DETECTION,
+        "self._suspects[node] = self.high_water_marks[node], ping.proven",
+        "pass",
+        "operators never repair a node that was restored from an old copy",
     ),
 )

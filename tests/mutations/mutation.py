@@ -1,4 +1,4 @@
-"""One way to break the code."""
+"""A fault that is injected by replacing source text."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -6,13 +6,13 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A text in the place of another.
+    """A replacement of ``old`` by ``new`` in one source file.
 
     Attributes:
-        name: a few words for the table.
-        file: from the root of the repository.
-        old: occurs once in the file.
-        why: what is wrong now, in one line.
+        name: a short label for the report.
+        file: the path, relative to the repository's root.
+        old: the text to replace, which must occur exactly once.
+        why: the consequence of the fault, in one line.
     """
 
     name: str
@@ -21,13 +21,13 @@ class Mutation:
     new: str
     why: str
 
-    def broken(self, root: Path) -> str:
-        """Return the file's text with this change. Raises ValueError if it can't be made."""
+    def mutated_source(self, root: Path) -> str:
+        """Return the mutated source. Raises ValueError unless ``old`` occurs exactly once."""
         text = (root / self.file).read_text()
         if text.count(self.old) != 1:
             raise ValueError(f"{self.name}: the old text occurs {text.count(self.old)} times in {self.file}")
         return text.replace(self.old, self.new)
 
     def apply(self, root: Path) -> None:
-        """Break the copy of the code under ``root``. Raises ValueError."""
-        (root / self.file).write_text(self.broken(root))
+        """Mutate the copy of the code under ``root``. Raises ValueError."""
+        (root / self.file).write_text(self.mutated_source(root))

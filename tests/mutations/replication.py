@@ -1,144 +1,141 @@
-"""The first entry of a term, truncation, the back-off, turns."""
+"""Mutations of log replication: a term's first entry, truncation, back-off and leader turns."""
 
-from tests.mutations.elections import LEADERSHIP, LOG
+from tests.mutations.elections import LEADER, LOG
 from tests.mutations.mutation import Mutation
 
-FOLLOWING = "appliance/raft/follower.py"
-TURNS = "appliance/raft/snapshot.py"
+FOLLOWER = "appliance/raft/follower.py"
+SNAPSHOT = "appliance/raft/snapshot.py"
 
 REPLICATION = (
     Mutation(
-        "no first entry of a term",
-        LEADERSHIP,
+        "no first entry in a term",
+        LEADER,
         '        self.append("leads", self._node.encode())\n',
         "",
-        "what former leaders left is never committed, and a new leader may not act (6.4)",
+        "entries of earlier terms are never committed, and the new leader cannot act (6.4)",
     ),
     Mutation(
-        "a refusal counts as a copy",
-        LEADERSHIP,
+        "rejection counted as an acknowledgement",
+        LEADER,
         "        if reply.accepted:\n",
         "        if reply.accepted or reply.index:\n",
-        "what does not fit is taken to be there",
+        "rejected entries count as replicated",
     ),
     Mutation(
-        "what was sent counts as a copy",
-        LEADERSHIP,
+        "sent entries counted as acknowledged",
+        LEADER,
         "            follower.match = max(follower.match, reply.index)\n",
         "            follower.match = max(follower.match, reply.index, follower.next - 1)\n",
-        "entries that are on their way, or lost, count for a majority",
+        "in-flight or lost entries count as replicated",
     ),
     Mutation(
-        "lost entries are not sent again",
-        LEADERSHIP,
+        "lost entries not retransmitted",
+        LEADER,
         "            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:\n",
         "            if behind and not follower.probing and follower.match < 0:\n",
-        "the follower has to refuse something first: a round trip more for each loss",
+        "each loss costs an extra round trip for the follower's rejection",
     ),
     Mutation(
-        "begin at entry 1",
-        LEADERSHIP,
+        "probing restarts at entry 1",
+        LEADER,
         "            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:\n",
         "            if behind and follower.match == follower.match_at_heartbeat:\n",
-        "a new leader sends every follower the whole log",
+        "a new leader sends its whole log to every follower",
     ),
     Mutation(
-        "a keep-alive takes a follower back",
-        LEADERSHIP,
+        "keep-alive reply resets the probe",
+        LEADER,
         "            if not follower.probing or reply.index >= follower.next - 1:\n",
         "            if follower.probing:\n                follower.next = follower.match + 1\n            if True:\n",
-        "a slow disk at an election has the whole log sent again",
+        "a slow disk at an election causes the whole log to be resent",
     ),
     Mutation(
         "no back-off",
-        LEADERSHIP,
-        "follower.next = min(reply.index - 1, equal) + 1 if reply.index else 1",
+        LEADER,
+        "follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1",
         "follower.next = reply.index + 1",
-        "a follower whose log differs is asked the same for ever (5.3)",
+        "a follower with a conflicting log gets the same probe forever (5.3)",
     ),
     Mutation(
-        "back off by one entry",
-        LEADERSHIP,
-        "follower.next = min(reply.index - 1, equal) + 1 if reply.index else 1",
+        "back-off by one entry",
+        LEADER,
+        "follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1",
         "follower.next = max(reply.index, 1)",
-        "a message for each entry that differs, not for each term (end of 5.3)",
+        "one message per conflicting entry instead of per term (end of 5.3)",
     ),
     Mutation(
-        "back off too far",
+        "back-off too far",
         LOG,
-        "return min(index, self.start + bisect_right(self._entries, term, key=lambda entry: entry.term))",
-        "return min(index, self.start)",
-        "entries that are there already are sent again",
+        "return min(index, self.compacted_index + bisect_right(self._entries, term, key=lambda entry: entry.term))",
+        "return min(index, self.compacted_index)",
+        "entries that the follower already has are resent",
     ),
     Mutation(
-        "any entry before will do",
-        FOLLOWING,
+        "consistency check ignores term and hash",
+        FOLLOWER,
         "if not log.matches(previous):",
         "if previous.index > log.last_index:",
         "logs with the same last entry differ before it (log matching)",
     ),
     Mutation(
-        "a follower claims its whole log",
-        FOLLOWING,
+        "follower acknowledges its whole log",
+        FOLLOWER,
         "return AppendEntriesReply(term, True, match_index, certified_index, NULL_ENTRY_ID, is_ahead)",
         "return AppendEntriesReply(term, True, log.last_index, certified_index, NULL_ENTRY_ID, is_ahead)",
-        "a tail that the leader does not have counts for a majority",
+        "a tail that the leader lacks counts as replicated",
     ),
     Mutation(
-        "a conflict is kept",
+        "conflicting entries kept",
         LOG,
-        """                self.truncate(entry.index)
-                self.append(entries[position:])
-                break
-""",
-        """                if entry.index > self.last_index:
-                    self.append(entries[position:])
-                break
-""",
-        "a follower acknowledges entries in whose place it has others",
+        "                self.truncate(entry.index)\n"
+        "                self.append(entries[position:])\n"
+        "                break\n",
+        "                if entry.index > self.last_index:\n"
+        "                    self.append(entries[position:])\n"
+        "                break\n",
+        "a follower acknowledges entries although it has others at those indexes",
     ),
     Mutation(
-        "a late message truncates",
+        "delayed message truncates the log",
         LOG,
         "        return previous + len(entries)\n",
-        """        self.truncate(max(self.commit, previous + len(entries)) + 1)
-        return previous + len(entries)
-""",
-        "entries that were acknowledged are removed by a shorter message that comes late (figure 2, rule 3)",
+        "        self.truncate(max(self.commit, previous + len(entries)) + 1)\n"
+        "        return previous + len(entries)\n",
+        "a shorter, delayed message removes acknowledged entries (figure 2, rule 3)",
     ),
     Mutation(
-        "replace what is committed",
+        "conflict with committed entries acknowledged",
         LOG,
         "                    return None\n",
         "                    return previous + len(entries)\n",
-        "a leader that contradicts what is committed is obeyed as far as possible, and not reported",
+        "a leader that contradicts committed entries is not reported",
     ),
     Mutation(
-        "a truncation is not saved",
+        "truncation not persisted",
         LOG,
         "            self._truncate_from = min(index, self._truncate_from or index)\n",
         "            self._truncate_from = None\n",
-        "after a restart the old tail is back",
+        "the old tail reappears after a restart",
     ),
     Mutation(
-        "replaced entries are not saved",
+        "replacement entries not persisted",
         LOG,
-        "            self._drained = index - 1\n",
+        "            self._stable_index = index - 1\n",
         "",
-        "the new entries are acknowledged, and are in memory only",
+        "the new entries are acknowledged, but exist only in memory",
     ),
     Mutation(
-        "committed entries come in two orders",
+        "committed batches reordered",
         LOG,
-        "        self._fresh += fresh\n",
-        "        self._fresh[:0] = fresh\n",
-        "what is committed in two steps is applied in the wrong order",
+        "self._unapplied += committed",
+        "self._unapplied[:0] = committed",
+        "entries committed in two steps are applied in the wrong order",
     ),
     Mutation(
-        "turns are not counted",
-        TURNS,
+        "leader turns not counted",
+        SNAPSHOT,
         "            self.counts[self.last_leader] = self.counts.get(self.last_leader, 0) + 1\n",
         "",
-        "leadership goes back and forth between the same two",
+        "leadership alternates between the same two nodes",
     ),
 )

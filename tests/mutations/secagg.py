@@ -1,85 +1,84 @@
-"""What a locked sum promises: one sum a round, and nobody sees a single update."""
+"""Mutations of secure aggregation, which must reveal one sum per round and no individual update."""
 
 from tests.mutations.mutation import Mutation
 
-AGREEMENT = "appliance/exchange/secagg/masking.py"
-CODE = "appliance/exchange/secagg/quantization.py"
-KEEPING = "appliance/exchange/secagg/share_store.py"
-OPENING = "appliance/exchange/secagg/unmasking.py"
-ROSTERS = "appliance/exchange/secagg/cohort_validation.py"
+MASKING = "appliance/exchange/secagg/masking.py"
+QUANTIZATION = "appliance/exchange/secagg/quantization.py"
+SHARE_STORE = "appliance/exchange/secagg/share_store.py"
+UNMASKING = "appliance/exchange/secagg/unmasking.py"
+COHORT_VALIDATION = "appliance/exchange/secagg/cohort_validation.py"
 STUDIES = "appliance/rounds/studies.py"
-TAKING_PART = "appliance/node/handlers/secagg_participant.py"
-WORK = "appliance/exchange/secagg/jobs.py"
+JOBS = "appliance/exchange/secagg/jobs.py"
 
-SUMS = (
+SECAGG = (
     Mutation(
-        "one key masks two updates",
-        AGREEMENT,
+        "mask reused",
+        MASKING,
         "if not self.seed or not self.is_ready or self._is_used:",
         "if not self.seed or not self.is_ready:",
-        "their difference can be read",
+        "the difference between two updates is revealed",
     ),
     Mutation(
-        "a peer may change its key",
-        AGREEMENT,
+        "peer may change its keys",
+        MASKING,
         "            if previous != keys:\n",
         "            if False:\n",
-        "a member that was started again gets shares that it can't open",
+        "a restarted member gets shares that it cannot decrypt",
     ),
     Mutation(
-        "a second sum of a round is opened",
-        KEEPING,
+        "second sum of a round unmasked",
+        SHARE_STORE,
         "unmasked[0] > round_ or (unmasked[0] == round_ and base == self._state.base)",
         "unmasked[0] > round_",
-        "the difference of two sums can be one update",
+        "the difference between two sums can reveal an update",
     ),
     Mutation(
-        "one holder's word is enough",
-        OPENING,
+        "seed commitment of one holder trusted",
+        UNMASKING,
         "if count >= min(2, len(self.masked_sum.holders))",
         "if count",
-        "a member that lies about its lock spoils the round",
+        "a member that sends a false seed invalidates the round",
     ),
     Mutation(
-        "other sites are added up on a model that was summed before",
+        "another cohort summed on the same model",
         STUDIES,
         "if state.cohorts.setdefault(masked_sum.base, masked_sum.members) != masked_sum.members:",
         "if False:",
-        "the difference of both sums is what one site counts",
+        "the difference between both sums reveals one site's statistics",
     ),
     Mutation(
-        "a node signs for any model that is said to come of a sum",
+        "model of a sum not verified",
         "appliance/validation/models.py",
         "    _require_equal(entry, expected)\n    wait_for(entry.digest in context",
         "    wait_for(entry.digest in context",
-        "a leader has all sites train on a model of its own",
+        "a leader makes all sites train on a model of its choice",
     ),
     Mutation(
-        "a roster may have fewer members than the study needs",
-        ROSTERS,
+        "cohort below the study's quorum",
+        COHORT_VALIDATION,
         "len(members) < needed or ",
         "",
-        "a leader leaves out a site, and compares the sums with and without it",
+        "a leader excludes a site, and compares the sums with and without it",
     ),
     Mutation(
-        "a roster of fewer voters is joined",
-        ROSTERS,
+        "cohort with other voters joined",
+        COHORT_VALIDATION,
         "if cohort.voters != tuple(sorted(view.voters)):",
         "if not cohort.voters:",
-        "a leader chooses how many must help to open a sum",
+        "a leader chooses the unmasking threshold",
     ),
     Mutation(
-        "an update weighs as much as its site has rows",
-        CODE,
+        "sample count not rounded",
+        QUANTIZATION,
         "min(round_down_count(samples), ",
         "min(samples, ",
-        "a round without a site tells how many rows it has",
+        "a round without a site reveals its exact sample count",
     ),
     Mutation(
-        "a spoilt sum is a model",
-        WORK,
+        "invalid sum accepted",
+        JOBS,
         "if np.abs(delta).max() > CLIPPING_RANGE * (1 + 1e-3):",
         "if False:",
-        "one member ruins the model of all",
+        "one member ruins the global model",
     ),
 )

@@ -1,179 +1,177 @@
-"""Who knows what: stems, windows, tokens, envelopes, revocation, limits of the mesh."""
+"""Mutations of anonymous routing, delivery windows, tokens, envelopes and revocation."""
 
 from tests.mutations.mutation import Mutation
 
-STEM = "appliance/exchange/sealed/anonymous_routing.py"
+ROUTING = "appliance/exchange/sealed/anonymous_routing.py"
 PADDING = "appliance/crypto/envelope/padding.py"
-GATHERING = "appliance/exchange/sealed/aggregator.py"
-GIVING = "appliance/exchange/sealed/participant.py"
-PARTICIPANT = "appliance/rounds/participant.py"
+SEALED_AGGREGATOR = "appliance/exchange/sealed/aggregator.py"
+SEALED_PARTICIPANT = "appliance/exchange/sealed/participant.py"
 AGGREGATOR = "appliance/rounds/aggregator.py"
-ANNOUNCING = "appliance/rounds/announcer.py"
-COLLECTED = "appliance/rounds/aggregator_state.py"
-MINT = "appliance/exchange/sealed/blind_tokens.py"
-WALLET = "appliance/exchange/sealed/blind_tokens.py"
-BLIND = "appliance/crypto/blind_rsa.py"
+ANNOUNCER = "appliance/rounds/announcer.py"
+BLIND_TOKENS = "appliance/exchange/sealed/blind_tokens.py"
+BLIND_RSA = "appliance/crypto/blind_rsa.py"
 STREAM = "appliance/crypto/envelope/stream.py"
-WRAPPING = "appliance/crypto/envelope/keys.py"
 KEYS = "appliance/crypto/envelope/keys.py"
-POOL = "appliance/crypto/envelope/key_pool.py"
-REVOCATIONS = "appliance/pki/trust_store.py"
+KEY_POOL = "appliance/crypto/envelope/key_pool.py"
+TRUST_STORE = "appliance/pki/trust_store.py"
 STATEMENTS = "appliance/pki/leader_statements.py"
 IDENTITY = "appliance/pki/identity.py"
 
 SECRECY = (
     Mutation(
-        "the author is no relay of its own",
-        STEM,
+        "sender never chooses itself as relay",
+        ROUTING,
         "        choices = sorted({*relays, self._node})\n",
         "        choices = sorted({*relays} - {self._node})\n",
-        "who delivers is never the author, and that is knowledge",
+        "the delivering node is rarely the sender, which narrows the leader's guess",
     ),
     Mutation(
-        "a stem goes round for ever",
-        STEM,
+        "no limit on relay visits",
+        ROUTING,
         "        if self._visits[envelope_id] > MAX_VISITS:\n            return None\n",
         "",
-        "a hostile member's repetition costs the others as much each time",
+        "every replay by a Byzantine member causes more traffic",
     ),
     Mutation(
-        "padding may hold anything",
+        "padding not checked",
         PADDING,
-        '    if bytes(view[end:]).strip(b"\\0"):\n        raise RemoteError("envelope: its padding is not empty")\n',
+        '    if bytes(view[end:]).strip(b"\\0"):\n'
+        '        raise RemoteError("envelope: its padding is not all zeros")\n',
         "",
-        "one content has many encodings",
+        "one plaintext has many encodings",
     ),
     Mutation(
-        "an update leaves when it is finished",
-        GIVING,
+        "update sent as soon as it is ready",
+        SEALED_PARTICIPANT,
         "        if not sealing.deliver:\n",
         "        if False:\n",
-        "the leader sees by the time who is fast",
+        "timing tells the leader which sites are fast",
     ),
     Mutation(
-        "all may deliver at once",
-        GATHERING,
+        "no delivery window",
+        SEALED_AGGREGATOR,
         "self._delivery_allowed = self._window_s == 0",
         "self._delivery_allowed = True",
-        "the leader sees by the time who is fast",
+        "timing tells the leader which sites are fast",
     ),
     Mutation(
-        "an update needs no token",
-        GIVING,
-        "        if self._token_key != terms.token_key:\n            return Given(Step.AWAITING_TOKEN)\n",
+        "update sent without a token",
+        SEALED_PARTICIPANT,
+        "        if self._token_key != sealing.token_key:\n"
+        "            return SubmissionResult(ParticipantPhase.AWAITING_TOKEN)\n",
         "",
-        "it is sealed with none, and refused for ever",
+        "the leader rejects it forever",
     ),
     Mutation(
-        "a token counts twice",
-        GATHERING,
+        "token accepted twice",
+        SEALED_AGGREGATOR,
         '            return "" if accepted_id == update.update_id else "its token was used for another update"\n',
         '            return ""\n',
         "a member is told that both of its updates count",
     ),
     Mutation(
-        "an update without a token stands for a member",
-        GATHERING,
+        "update without a token counts as a member's",
+        SEALED_AGGREGATOR,
         "            elif rejection and update.token and update.token not in self.accepted:\n",
         "            elif rejection and update.token not in self.accepted:\n",
-        "inventions close a round early",
+        "forged updates close a round early",
     ),
     Mutation(
-        "whoever asks has a token",
+        "token for a non-member",
         AGGREGATOR,
         "        is_relevant = member in self.membership.members and self._is_current(message.term, message.round)\n",
         "        is_relevant = self._is_current(message.term, message.round)\n",
-        "a node that is no voter counts",
+        "the update of a non-voter counts",
     ),
     Mutation(
-        "a second token for a member",
-        MINT,
+        "second token for a member",
+        BLIND_TOKENS,
         "        elif previous != blinded:\n",
         "        elif previous != blinded and not blinded:\n",
-        "a member counts as often as it likes",
+        "a member submits any number of updates",
     ),
     Mutation(
-        "a key serves for ever",
-        ANNOUNCING,
+        "leader key never rotated",
+        ANNOUNCER,
         "        return self._rounds_with_key >= self._key_rounds\n",
         "        return self._rounds_with_key < 0\n",
-        "what was recorded for weeks is sealed to one key",
+        "one key protects weeks of recorded traffic",
     ),
     Mutation(
-        "all rounds' tokens are one",
-        WALLET,
+        "same token secrets in all rounds",
+        BLIND_TOKENS,
         "info=_SECRETS_LABEL + key_id)",
         "info=_SECRETS_LABEL)",
         "the leader links a member's tokens by their nonce",
     ),
     Mutation(
-        "anything is signed",
-        BLIND,
+        "degenerate blinded message signed",
+        BLIND_RSA,
         "    if len(blinded) != _modulus_bytes(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:\n",
         "    if len(blinded) != _modulus_bytes(key) or number >= n:\n",
-        "0, 1 and -1 are signed, and give nothing to blind",
+        "0, 1 and -1 are signed, and cannot be blinded",
     ),
     Mutation(
-        "a cut stream is whole",
+        "no last-chunk flag",
         STREAM,
         'b"\\x01" if index == self._last_index else b"\\x00"',
         'b"\\x00"',
-        "a stream that ends with a whole chunk opens without its rest",
+        "a stream truncated at a chunk boundary decrypts",
     ),
     Mutation(
-        "the header is not authenticated",
+        "header omitted from decryption",
         STREAM,
         "            return self._cipher.decrypt(self._nonce(index), sealed, self._associated_data)\n",
         "            return self._cipher.decrypt(self._nonce(index), sealed, None)\n",
-        "nothing opens, or all do",
+        "either no envelope decrypts, or the header is unauthenticated",
     ),
     Mutation(
-        "one secret is enough",
-        WRAPPING,
+        "second secret ignored",
+        KEYS,
         "derive(secret + extra_secret)",
         "derive(secret)",
-        "whoever breaks RSA opens hybrid envelopes",
+        "breaking RSA is enough to decrypt hybrid envelopes",
     ),
     Mutation(
-        "an answer takes no secret",
-        WRAPPING,
+        "reply secret ignored",
+        KEYS,
         "(REPLY_LABEL, recipient.secret)",
         '(REPLY_LABEL, b"")',
-        "an answer is as safe as its short-lived key, and not more",
+        "only the short-lived key protects a reply",
     ),
     Mutation(
-        "all reply secrets are alike",
-        POOL,
+        "constant reply secret",
+        KEY_POOL,
         "os.urandom(REPLY_SECRET_BYTES)",
         "bytes(REPLY_SECRET_BYTES)",
-        "the same, and nobody sees it",
+        "only the short-lived key protects a reply, and nothing fails visibly",
     ),
     Mutation(
-        "a weaker suite is as good",
+        "weaker suite accepted",
         KEYS,
         '    if bool(kem_key) != (suite == "rsa+mlkem768"):\n',
         '    if kem_key and suite == "rsa":\n',
-        "a leader has everybody seal to RSA alone",
+        "a leader downgrades all nodes to RSA alone",
     ),
     Mutation(
-        "anybody's list",
-        REVOCATIONS,
+        "CRL signature not verified",
+        TRUST_STORE,
         "crl.is_signature_valid(key) and",
         "bool(key) and",
-        "anybody with the authority's name revokes",
+        "anybody who uses the CA's name can revoke certificates",
     ),
     Mutation(
-        "a list is not said to TLS",
+        "CRL not checked by TLS",
         IDENTITY,
         "        context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF\n",
         "",
-        "a revoked node connects as before",
+        "a revoked node still connects",
     ),
     Mutation(
-        "a revoked leader is believed",
+        "revoked leader accepted",
         STATEMENTS,
         "        if certificate.serial_number in self._trust.revoked:\n",
         "        if not certificate.serial_number:\n",
-        "what was signed with a stolen key is followed",
+        "statements signed with a stolen key are accepted",
     ),
 )
