@@ -271,7 +271,9 @@ class NodeCore:
         is_repeated, self._rejected_round = self._rejected_round == self.studies.next_round, self.studies.next_round
         text = f"not proposing the result of round {self.studies.next_round}: {reason}"
         message = LogMessage("warning" if is_repeated else "info", text)
-        return [message, *self.aggregator.switch_study(self._next_plan(now), now), self._prune_models()]
+        switched = self.aggregator.switch_study(self._next_plan(now), now)
+        # A leader that keeps computing an invalid result is faulty, and no follower would notice an entry to reject.
+        return [message, *switched, *(self.resign(now) if is_repeated else ()), self._prune_models()]
 
     def _apply_change(self, entry: CommittedChange, now: Monotonic) -> list[Action]:
         """Apply a change such as starting, approving or pausing a study. Rejected and duplicate changes do nothing."""
