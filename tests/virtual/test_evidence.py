@@ -145,7 +145,7 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
             **evidence,
             "steps": [each for each in evidence["steps"] if each not in steps_of(evidence, 3)],
         },
-        "was changed": {
+        "was modified": {
             **evidence,
             "steps": [{**each, "before": {"index": 1, "chain": ""}} for each in evidence["steps"]],
         },
