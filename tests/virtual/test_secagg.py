@@ -245,7 +245,8 @@ async def test_site_dropout_reveals_neither_exact_sample_count_nor_class_counts(
 
 @on_virtual_time
 async def test_leader_cannot_commit_model_that_differs_from_sum(tmp_path: Path) -> None:
-    async with running(tmp_path, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=5.0)) as cluster:
+    rounds = Rounds(interval_s=0.0, deadline_s=5.0)
+    async with running(tmp_path, privacy=SUM, rounds=rounds, consensus=Consensus()) as cluster:
         await cluster.reaches(2)
         leader = await cluster.led()
         core, models = cluster[leader]._core, cluster[leader]._services.models
